@@ -12,6 +12,7 @@ from matrix import nightly
 
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.engine.work import THREAD_ENV_VARS
+from mlscale.core.inputs.used_code import DIGEST_PREFIX
 from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.trackers.base import TRACKER_STATE_DIR, count_restarts
 
@@ -282,3 +283,19 @@ def test_sweep_that_does_not_list_inputs_by_method_accepts_only_additions(sweep,
     edit("task.py", "reed_text", "read_text")
     sweep(f"{command},task.py:Second")
     assert_refused(sweep, command, "task.py", "FACTOR = 0.5", "FACTOR = 0.6")
+
+
+@pytest.mark.parametrize("is_opened_first", [False, nightly(True)])
+def test_sweep_with_code_digests_of_0_7_0_accepts_additions(sweep, is_opened_first):
+    append("task.py", FIRST)
+    command = f"{BENCH} --graphs ring --algorithms task.py:First"
+    sweep(command)
+    file = Path("run/run_manifest.json")
+    assert DIGEST_PREFIX in file.read_text()
+    file.write_text(file.read_text().replace(DIGEST_PREFIX, "0"))
+    if is_opened_first:
+        sweep(command)
+        edit("task.py", "FACTOR = 0.5", "FACTOR = 0.5  # not an addition")
+    assert_refused(sweep, command, "task.py", "FACTOR = 0.5", "FACTOR = 0.6")
+    append("task.py", SECOND)
+    sweep(f"{command},task.py:Second")

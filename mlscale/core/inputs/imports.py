@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from mlscale.core.inputs.file_filter import is_user_file
 from mlscale.core.inputs.fingerprints import get_input_name
-from mlscale.core.inputs.statements import Import
 
 _INITIAL_IMPORT_PATH = frozenset(sys.path)
 """User code may add to the import path, and the result must not depend on whether it has run."""
+
+
+class Import(NamedTuple):
+    """One name of an import statement. `name` is empty for `import module`."""
+
+    module: str
+    level: int
+    name: str
+    bound_name: str
+
+
+def list_imports(statement: ast.stmt) -> Iterator[Import]:
+    """Yield the imports of a statement, including those inside its functions."""
+    for node in ast.walk(statement):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield Import(alias.name, 0, "", alias.asname or alias.name.partition(".")[0])
+        elif isinstance(node, ast.ImportFrom):
+            for alias in node.names:
+                yield Import(node.module or "", node.level, alias.name, alias.asname or alias.name)
 
 
 class ImportResolver:

@@ -66,7 +66,7 @@ class MethodInputs:
         used = find_used_code(self.references)
         if used is None or used.digest != self.code:
             return list(files)
-        return [file for file in files if any(Path(file).name in text for text in used.strings)]
+        return [file for file in files if Path(file).name in used.source]
 
 
 @dataclass(slots=True)

@@ -1,10 +1,10 @@
-"""The part of a user's files that some classes and functions depend on, found without running it.
+"""The part of a user's files that some classes and functions depend on, matched by bare name.
 
-It consists of their definitions, all statements with effects, and every definition that these name,
-also in the user's other modules. For `idea.py:Echo`:
+Every top-level statement counts as used, except for a definition that calls nothing when it runs
+and whose name occurs in no used statement of any file. For `idea.py:Echo`:
 
     from helpers import clip, scale         `clip` is used, with its definition in helpers.py
-    torch.set_default_dtype(torch.float64)  used, because it has an effect
+    torch.set_default_dtype(torch.float64)  used, because it is not a definition
     class Echo(Algorithm): ... clip(g)      used
     class Other(Algorithm): ... scale(g)    not used, so it can be added, corrected or removed
 
@@ -13,20 +13,38 @@ If the used code can look up definitions by computed names, all of every file co
 
 from __future__ import annotations
 
+import ast
 import functools
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence, Sized
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.inputs.fingerprints import get_input_name
-from mlscale.core.inputs.imports import ImportResolver
-from mlscale.core.inputs.statements import Import, Statement, parse_statements
+from mlscale.core.inputs.imports import Import, ImportResolver, list_imports
 
+DIGEST_PREFIX = "names:"
 WHOLE_FILE = "*"
 """The name in a reference to a file of which any part may be used."""
+UNREACHABLE_CONDITIONS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
+DEFINITION_HOOKS = ("__class_getitem__", "__getattr__", "__init_subclass__", "__set_name__")
+"""Methods that the definition of another class can call."""
+COMPUTED_LOOKUP = re.compile(
+    r"(?<![.\w])(?<!def )(__import__|eval|exec|globals|locals|vars)\("
+    r"|\b(import|from) "
+    r"(cloudpickle|dill|hydra|importlib|inspect|joblib|pickle|pkgutil|pydoc|runpy)\b"
+    r"|\bsys(\.| import )modules\b|\b(allow_pickle|metaclass)=|\bweights_only=(?!True)"
+    rf"|\b({'|'.join(DEFINITION_HOOKS)}|__globals__|__subclasses__|f_globals)\b"
+)
+"""Source with which code can reach a definition that it does not name."""
+INERT_CALLS = re.compile(
+    r"(\w+\.)?(abstractmethod|cached_property|classmethod|dataclass|field|override|property|setter)"
+    r"|staticmethod|torch\.(inference_mode|no_grad)|math\.\w+"
+)
+"""The calls and decorators that a definition may contain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +54,12 @@ class UsedCode:
     Attributes:
         digest: Their hash, which comments and formatting do not affect.
         files: The input names of all imported files, including those without a used statement.
-        strings: Their string literals.
+        source: Their text.
     """
 
     digest: str
     files: frozenset[str]
-    strings: frozenset[str]
+    source: str
 
 
 def find_used_code(
@@ -61,128 +79,161 @@ def find_used_code(
 
 
 class _CodeSearch:
-    """Follows names and imports until they lead to no further statement. Files have input names."""
+    """Walks the files in the order in which Python runs them, until no further name is used."""
 
     def __init__(self, references: list[str], sources: Mapping[str, bytes]) -> None:
         self._references = [reference.rpartition(":")[::2] for reference in references]
-        self._find_files = functools.cache(
-            ImportResolver([location for location, _ in self._references]).find_files
+        resolver = ImportResolver([location for location, _ in self._references])
+        self._find_files = functools.cache(resolver.find_files)
+        self._read = functools.cache(
+            lambda file: ast.parse(sources[file] if file in sources else Path(file).read_bytes())
         )
-        self._sources = sources
-        self._statements: dict[str, tuple[Statement, ...]] = {}
-        self._used_names: dict[str, set[str]] = {}
-        self._used: set[tuple[str, Statement]] = set()
-        self._files_with_effects: set[str] = set()
-        # Used code has these files as module objects in these variables.
-        self._module_files: set[str] = set()
-        self._module_variables: set[str] = set()
+        self._names = {name for _, name in self._references}
+        self._whole_files: set[str] = set()
+        self._module_names: set[str] = set()
+        self._used: dict[str, list[tuple[int, ast.stmt]]] = {}
+        self._num_effects = 0
 
     def run(self) -> UsedCode:
-        for location, name in self._references:
-            files: Sequence[str] | None = [get_input_name(Path(location))]
-            if not location.endswith(".py"):
-                files = self._find_files(Import(location, 0, "", ""), "")
-            if not files:
-                raise ImportError(location)
-            for file in files:
-                self._load(file)
-                self._used_names[file].add(name)
-        while self._add_used_statements():
-            pass
-        texts = {file: self._list_used_texts(file) for file in sorted(self._statements)}
-        code = json.dumps({file: lines for file, lines in texts.items() if lines})
-        strings = frozenset(text for _, statement in self._used for text in statement.strings)
-        return UsedCode(hashlib.sha256(code.encode()).hexdigest(), frozenset(texts), strings)
+        while True:
+            self._used.clear()
+            self._num_effects = 0
+            for location, name in self._references:
+                for file in self._find_entry_files(location):
+                    if name == WHOLE_FILE:
+                        self._whole_files.add(file)
+                    self._visit(file)
+            nodes = [node for used in self._used.values() for _, node in used]
+            source = "\n".join(map(ast.unparse, nodes))
+            names = set(re.findall(r"\w+", source))
+            whole_files = set(self._whole_files)
+            if COMPUTED_LOOKUP.search(source) or any(map(self._passes_module, nodes)):
+                whole_files |= self._used.keys()
+            for file in whole_files:
+                names |= list_defined_names(self._read(file))
+            if names <= self._names:
+                break
+            self._names |= names
+        code = json.dumps(
+            {file: self._format(file) for file in sorted(self._used) if self._used[file]}
+        )
+        digest = DIGEST_PREFIX + hashlib.sha256(code.encode()).hexdigest()
+        return UsedCode(digest, frozenset(self._used), source)
 
-    def _load(self, file: str) -> None:
-        """Parse a file and those that importing it imports."""
-        if file in self._statements:
+    def _find_entry_files(self, location: str) -> Sequence[str]:
+        if location.endswith(".py"):
+            return [get_input_name(Path(location))]
+        if files := self._find_files(Import(location, 0, "", ""), ""):
+            return files
+        raise ImportError(location)
+
+    def _visit(self, file: str) -> None:
+        """Collect a file's used statements, each with the number of effects that precede it."""
+        if file in self._used:
             return
-        source = self._sources[file] if file in self._sources else Path(file).read_bytes()
-        self._statements[file] = parse_statements(source)
-        self._used_names[file] = set()
-        for statement in self._statements[file]:
-            if statement.is_import:
-                for imported in self._find_files(statement.imports[0], file) or ():
-                    self._load(imported)
-
-    def _add_used_statements(self) -> bool:
-        """Make one pass over all files, and return whether it found anything."""
-        num_findings = self._count_findings()
-        used = [statement for _, statement in self._used]
-        attributes = {name for item in used for name in item.attributes | item.strings}
-        attributes.discard(WHOLE_FILE)
-        uses_everything = any(
-            item.has_introspection or item.values & self._module_variables for item in used
-        )
-        for file, statements in list(self._statements.items()):
-            names = self._used_names[file]
-            if uses_everything:
-                names.add(WHOLE_FILE)
-            is_submodule = self._module_files and _get_module_name(file) in attributes
-            if file in self._module_files or is_submodule:
-                names |= attributes
-            for statement in statements:
-                if self._has_effect(statement, file):
-                    self._files_with_effects.add(file)
-                if self._has_effect(statement, file) or self._is_named(statement, file):
-                    self._use(statement, file)
-        return self._count_findings() > num_findings
-
-    def _count_findings(self) -> int:
-        findings: tuple[Sized, ...] = (
-            self._used,
-            self._files_with_effects,
-            self._module_files,
-            self._module_variables,
-        )
-        return sum(map(len, (*findings, *self._used_names.values())))
-
-    def _is_named(self, statement: Statement, file: str) -> bool:
-        names = self._used_names[file]
-        return WHOLE_FILE in names or not names.isdisjoint(statement.binds)
-
-    def _has_effect(self, statement: Statement, file: str) -> bool:
-        """Return whether a statement has an effect, or imports a file that is known to have one."""
-        if statement.has_effect or not statement.is_import:
-            return statement.has_effect
-        files = self._find_files(statement.imports[0], file)
-        # A module that is not found may be on an import path that the code extends.
-        return files is None or not self._files_with_effects.isdisjoint(files)
-
-    def _use(self, statement: Statement, file: str) -> None:
-        self._used.add((file, statement))
-        self._used_names[file] |= statement.uses
-        if statement.is_import and not statement.has_effect and not self._is_named(statement, file):
-            return  # Only the effects of the imported files matter.
-        for item in statement.imports:
-            for imported in self._find_files(item, file) or ():
-                self._load(imported)
-                self._used_names[imported].add(item.name)
-                if item.name in ("", _get_module_name(imported)):
-                    self._module_files.add(imported)
-                    self._module_variables.add(item.bound_name)
-
-    def _list_used_texts(self, file: str) -> list[str]:
-        """Return the source of a file's used statements, without redundant imports."""
-        texts = []
-        imported: set[str] = set()
-        for statement in self._statements[file]:
-            if (file, statement) not in self._used:
+        self._used[file] = []
+        for node in _split_statements(self._read(file).body):
+            has_effect = not _is_inert(node)
+            is_used = has_effect or not self._names.isdisjoint(_list_bound_names(node))
+            if not (is_used or isinstance(node, ast.Import | ast.ImportFrom)):
                 continue
-            text = statement.text
-            if statement.is_import and not statement.has_effect:
-                item = statement.imports[0]
+            for item in list_imports(node):
                 files = self._find_files(item, file)
-                # Any import of a module that has effects runs them, but only the first time.
-                is_first = files is None or not imported.issuperset(files)
-                imported.update(files or ())
-                if not is_first and (statement.is_repeated or not self._is_named(statement, file)):
-                    continue
-                if files == () and text == f"import {item.module}":
-                    text = f"import {item.bound_name}"  # `import torch.nn` also binds `torch`.
-            texts.append(text)
-        return texts
+                # A module that is not found may be on an import path that the code extends.
+                is_used = is_used or files is None
+                for imported in files or ():
+                    self._visit(imported)
+                    if item.name in ("", _get_module_name(imported)):
+                        self._module_names |= {item.bound_name, _get_module_name(imported)}
+            if is_used:
+                self._used[file].append((self._num_effects, node))
+            if has_effect:
+                self._num_effects += 1
+
+    def _passes_module(self, statement: ast.stmt) -> bool:
+        """Return whether one of the user's modules is used other than to access an attribute."""
+        modules = self._module_names | set(map(_get_module_name, self._used))
+        nodes = list(ast.walk(statement))
+        owners = [node.value for node in nodes if isinstance(node, ast.Attribute)]
+        values = [node for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+        paths = [ast.unparse(node).split(".") for node in values if node not in owners]
+        return any(path[0] in self._module_names and path[-1] in modules for path in paths)
+
+    def _format(self, file: str) -> list[tuple[int, str]]:
+        """Return the used statements' source, without imports that repeat a name's last binding."""
+        has_hidden_bindings = re.search(r"\bglobal |import \*", ast.unparse(self._read(file)))
+        last_bindings: dict[str, str] = {}
+        lines = []
+        for num_effects, node in self._used[file]:
+            text = re.sub(r"^(import \w+)[\w.]*$", r"\1", ast.unparse(node))
+            names = _list_bound_names(node)
+            is_import = isinstance(node, ast.Import | ast.ImportFrom)
+            if has_hidden_bindings or not is_import or last_bindings.get(min(names)) != text:
+                lines.append((num_effects, text))
+            last_bindings |= dict.fromkeys(names, text)
+        return lines
+
+
+def list_defined_names(module: ast.Module) -> set[str]:
+    """Return the names that the top-level statements of a file bind."""
+    return {name for node in _split_statements(module.body) for name in _list_bound_names(node)}
+
+
+def _split_statements(body: list[ast.stmt]) -> Iterator[ast.stmt]:
+    """Yield the statements that an import runs, with a separate one for each imported name."""
+    for node in body:
+        match node:
+            case ast.Import():
+                yield from (ast.Import([alias]) for alias in node.names)
+            case ast.ImportFrom():
+                yield from (ast.ImportFrom(node.module, [name], node.level) for name in node.names)
+            case ast.If() if ast.unparse(node.test) in UNREACHABLE_CONDITIONS:
+                yield from _split_statements(node.orelse)
+            case _:
+                yield node
+
+
+def _list_bound_names(node: ast.AST) -> set[str]:
+    match node:
+        case ast.FunctionDef() | ast.ClassDef():
+            return {node.name}
+        case ast.Import() | ast.ImportFrom():
+            return {item.bound_name for item in list_imports(node)}
+        case ast.Name(ctx=ast.Store() | ast.Del()):
+            return {node.id}
+    return {name for child in ast.iter_child_nodes(node) for name in _list_bound_names(child)}
+
+
+def _is_inert(node: ast.AST) -> bool:
+    """Return whether running a statement or an expression only binds names."""
+    match node:
+        case ast.FunctionDef() | ast.ClassDef():
+            decorators = [x.func if isinstance(x, ast.Call) else x for x in node.decorator_list]
+            if node.name in DEFINITION_HOOKS or getattr(node, "keywords", None):
+                return False
+            if not all(INERT_CALLS.fullmatch(ast.unparse(item)) for item in decorators):
+                return False
+            if isinstance(node, ast.FunctionDef):  # whose body does not run
+                parts = [node.args, node.returns, *node.decorator_list]
+                return all(_is_inert(part) for part in parts if part is not None)
+        case ast.Call() if not INERT_CALLS.fullmatch(ast.unparse(node.func)):
+            return False
+        case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()) | ast.NamedExpr():
+            return False
+        case ast.alias(name="*"):
+            return False
+        case (
+            ast.Import()
+            | ast.ImportFrom()
+            | ast.Assign()
+            | ast.AnnAssign()
+            | ast.Expr()
+            | ast.Pass()
+        ):
+            pass
+        case ast.stmt():
+            return False
+    return all(map(_is_inert, ast.iter_child_nodes(node)))
 
 
 def _get_module_name(file: str) -> str:

@@ -27,7 +27,7 @@ from mlscale.core.runs.manifest import (
     read_manifest,
     reject_changes,
 )
-from mlscale.core.runs.migration.method_inputs import infer_shared_inputs
+from mlscale.core.runs.migration.method_inputs import read_sweep_inputs
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -84,9 +84,7 @@ def verify_sweep_inputs(
     """
     stored = {item.name: item for item in manifest.inputs}
     changed = find_changed_inputs(run_path, manifest)
-    sweep = manifest.methods or SweepInputs(
-        {SHARED: infer_shared_inputs(manifest.inputs, config.list_shared_code())}
-    )
+    sweep = read_sweep_inputs(manifest, config.list_shared_code())
     by_method = {}
     outdated_jobs = list(sweep.outdated_jobs)
     for key, method in sweep.by_method.items():

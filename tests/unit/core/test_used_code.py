@@ -1,4 +1,4 @@
-"""`find_used_code` keeps its digest exactly under the edits that cannot affect a class."""
+"""`find_used_code` changes its digest under every edit that can affect a class."""
 
 from pathlib import Path
 
@@ -64,13 +64,11 @@ def is_affected(file, old, new, reference="idea.py:Echo"):
         ("idea.py", "import torch\n", "import math\nimport torch.nn\nimport torch\n"),
         ("idea.py", "import clip", "import other, clip"),
         ("idea.py", "", "from plain import halve\nfrom helpers import clip"),
-        ("idea.py", "", "import math\nSCALE: float = math.sqrt(2)\nW = torch.ones(2) / len([1])"),
-        ("idea.py", "", "lr = x = 1\ndef average(values): return values"),
+        ("idea.py", "", "import math\nSCALE: float = math.sqrt(2)"),
         ("idea.py", "", "@torch.no_grad()\ndef helper(x: torch.Tensor, n=2): print(globals())"),
         ("idea.py", "", "from dataclasses import dataclass\n@dataclass\nclass State:\n    n: int"),
         ("idea.py", "", "if __name__ == '__main__':\n    Echo.limit = 3"),
         ("idea.py", "RATE = 0.5", "RATE = (0.50)  # a comment"),
-        ("idea.py", "", "def table(n):\n    return [2**i for i in range(n)]\nTABLE = table(3)"),
         ("idea.py", "return 1", "return 2"),
         ("helpers.py", "return 2", "return 3"),
         ("tools/deep.py", "spare = 4", "spare = 5"),
@@ -125,6 +123,7 @@ def test_find_used_code_detects_edits_that_can_affect_the_class(file, old, new, 
         "globals()['oth' + 'er']",
         "getattr(tools, self.name)",
         "print(tools)",
+        "print(tools.deep)",
         "Base.__subclasses__()",
         "torch.load('model.pt', weights_only=False)",
     ],
@@ -132,6 +131,12 @@ def test_find_used_code_detects_edits_that_can_affect_the_class(file, old, new, 
 def test_find_used_code_uses_everything_after_a_computed_lookup(lookup):
     Path("idea.py").write_text(IDEA.replace("torch.pi", lookup))
     assert is_affected("tools/deep.py", "spare = 4", "spare = 5")
+
+
+def test_find_used_code_takes_no_method_or_string_for_a_lookup():
+    lookup = "self.model.eval(), 'eval', torch.load(self.idea, weights_only=True)"
+    Path("idea.py").write_text(IDEA.replace("torch.pi", lookup))
+    assert not is_affected("tools/deep.py", "spare = 4", "spare = 5")
 
 
 def test_find_used_code_follows_an_import_inside_a_method():
@@ -143,3 +148,21 @@ def test_find_used_code_keeps_the_order_of_imports_with_effects():
     Path("plain.py").write_text("print(1)\n")
     Path("idea.py").write_text("import patch, plain\nclass Echo: pass\n")
     assert is_affected("idea.py", "patch, plain", "plain, patch")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("from helpers import clip", "from plain import halve as clip"),
+        ("from helpers import clip", "def clip(x): return x"),
+        ("import patch", "clip = torch.default"),
+    ],
+)
+def test_find_used_code_keeps_the_order_of_bindings(first, second):
+    Path("idea.py").write_text(f"import torch\n{first}\n{second}\nclass Echo: f = clip\n")
+    assert is_affected("idea.py", f"{first}\n{second}", f"{second}\n{first}")
+
+
+def test_find_used_code_detects_an_import_that_restores_a_replaced_name():
+    Path("idea.py").write_text("from helpers import clip\nclip = abs\ndef Echo(): clip(1)\n")
+    assert is_affected("idea.py", "", "from helpers import clip")

@@ -1,38 +1,59 @@
-"""The inputs of sweeps from 0.6.0 and earlier, which did not record who used each of them."""
+"""The inputs of earlier sweeps, which did not record their users or had other code digests."""
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
 from mlscale.core.inputs.fingerprints import Fingerprint
-from mlscale.core.inputs.methods import MethodInputs, is_code
-from mlscale.core.inputs.statements import parse_statements
-from mlscale.core.inputs.used_code import find_used_code
+from mlscale.core.inputs.methods import SHARED, MethodInputs, SweepInputs, is_code
+from mlscale.core.inputs.used_code import DIGEST_PREFIX, find_used_code, list_defined_names
+from mlscale.core.runs.manifest import RunManifest
 
 
-def infer_shared_inputs(inputs: Sequence[Fingerprint], references: Sequence[str]) -> MethodInputs:
-    """Count every input and every definition as used by all jobs. New definitions remain possible.
+def read_sweep_inputs(manifest: RunManifest, shared_references: Sequence[str]) -> SweepInputs:
+    """Return a sweep's inputs by method, with today's digests of their code.
 
     Args:
-        inputs: The inputs in the sweep's manifest.
-        references: The code that every job loads.
+        manifest: The sweep's manifest.
+        shared_references: The code that every job loads.
     """
+    if manifest.methods is None:
+        return SweepInputs({SHARED: _infer_shared_inputs(manifest.inputs, shared_references)})
+    by_method = dict(manifest.methods.by_method)
+    for key, method in by_method.items():
+        if method.code and not method.code.startswith(DIGEST_PREFIX):  # from 0.7.0
+            by_method[key] = dataclasses.replace(method, code=_hash_code(method, manifest.inputs))
+    return dataclasses.replace(manifest.methods, by_method=by_method)
+
+
+def _infer_shared_inputs(inputs: Sequence[Fingerprint], references: Sequence[str]) -> MethodInputs:
+    """Count every input and definition of a sweep from 0.6.0 or earlier as used by all jobs."""
     shared = MethodInputs(
         references=list(references), inputs={item.name: item.digest for item in inputs}
     )
     with contextlib.suppress(OSError, SyntaxError, ValueError):
-        sources = {item.name: _recover_source(item) for item in inputs if is_code(item)}
-        names = [
-            f"{file}:{name}"
-            for file, source in sources.items()
-            for name in sorted({""}.union(*(item.binds for item in parse_statements(source))))
+        shared.references += [
+            f"{item.name}:{name}"
+            for item in filter(is_code, inputs)
+            for name in sorted({"", *list_defined_names(ast.parse(_recover_source(item)))})
         ]
-        shared.references += names
-        used = find_used_code(shared.references, sources)
-        shared.code = used.digest if used else ""
+        shared.code = _hash_code(shared, inputs)
     return shared
+
+
+def _hash_code(method: MethodInputs, inputs: Sequence[Fingerprint]) -> str:
+    """Return the digest of the code that a method's jobs ran, or "" if that cannot be recovered."""
+    files = [item for item in inputs if is_code(item) and item.name in method.inputs]
+    try:
+        sources = {item.name: _recover_source(item) for item in files}
+    except (OSError, ValueError):
+        return ""
+    used = find_used_code(method.references, sources)
+    return used.digest if used else ""
 
 
 def _recover_source(stored: Fingerprint) -> bytes:
