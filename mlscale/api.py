@@ -111,7 +111,6 @@ def run(
         out=None if out is None else Path(out),
         overwrite=overwrite,
         gates=gates,
-        notes=run_options.get("notes", ()),
         config_file=None if config is None else Path(config),
     )
     partial_runs: list[FinishedRun] = []

@@ -77,7 +77,6 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
         out=flags["out"],
         overwrite=flags["overwrite"],
         gates=gates,
-        notes=run_options.get("notes", ()),
         config_file=flags["config"],
     )
     run_and_print(

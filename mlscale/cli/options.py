@@ -16,7 +16,7 @@ import typer
 
 from mlscale.cli.repetition import Repetition, get_repetition
 from mlscale.commands.base import Command
-from mlscale.commands.option_names import find_renamed_option, get_options_by_name
+from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.values import get_tuple_item_type, parse_count
 from mlscale.core.config.fields import (
     REQUIRED,
@@ -72,18 +72,14 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
 
 
 def suggest_for_unknown_flag(command: Command[Any], flag: str) -> str | None:
-    """Return a hint if an unknown flag spells a renamed setting, or one that has no flag."""
+    """Return a hint if an unknown flag spells the key of a setting with another flag, or none."""
     key = flag.lstrip("-").replace("-", "_")
-    option = get_options_by_name(command.config_type).get(key) or find_renamed_option(command, key)
-    is_negated = option is None and key.startswith("no_")
-    if is_negated:
-        option = find_renamed_option(command, key.removeprefix("no_"))
+    option = get_options_by_name(command.config_type).get(key)
     if option is None or (option.has_flag and option.key == key):
         return None
-    if not option.has_flag:
-        return f"set {option.key} in a --config file"
-    is_switch = unwrap_optional(option.annotation) is bool
-    return f"use {_negate_flag(option.flag) if is_negated and is_switch else option.flag} instead"
+    return (
+        f"use {option.flag} instead" if option.has_flag else f"set {option.key} in a --config file"
+    )
 
 
 def _build_config_parameters(

@@ -6,7 +6,7 @@ import dataclasses
 import datetime
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from mlscale.core.data.settings_files import (
     parse_json,
 )
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.core.runs.migration.documents import describe_dropped_settings, migrate_config_file
+from mlscale.core.runs.migration.documents import migrate_config_file
 from mlscale.core.system.encodings import decode_settings
 
 FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
@@ -30,13 +30,10 @@ COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet",
 _LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_SETTINGS_DEPTH}}}""")
 
 
-def read_config_file(
-    path: Path, study: str, config_type: type, note: Callable[[str], None] = lambda text: None
-) -> dict[str, Any]:
+def read_config_file(path: Path, study: str, config_type: type) -> dict[str, Any]:
     """Return a config file's settings by config key. The suffix selects the format.
 
-    The file may use the names of flags, with dashes or underscores, and dotted keys. `note`
-    receives a message about any setting that is ignored.
+    The file may use the names of flags, with dashes or underscores, and dotted keys.
 
     Raises:
         UserError: The file is unreadable, too large or malformed, or is not a mapping.
@@ -52,8 +49,6 @@ def read_config_file(
     try:
         values = _parse(content, file_format)
         if isinstance(values, dict):
-            for text in describe_dropped_settings(values, path):
-                note(text)
             values = migrate_config_file(study, values, path)
             values = _rename_to_keys(values, get_options_by_name(config_type), path)
         values = _to_json_values(values, config_type)

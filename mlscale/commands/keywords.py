@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from mlscale.commands.base import Command
-from mlscale.commands.option_names import find_renamed_option, get_options_by_name
+from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.values import get_tuple_item_type, keeps_commas, parse_count
 from mlscale.core.config.fields import is_dict_option, unwrap_optional
 from mlscale.core.config.serialization import to_dict
@@ -29,8 +29,6 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
     dict_keywords = {name for name, (_, hint, *_) in known_options.items() if is_dict_option(hint)}
     for keyword, value in _flatten(keywords, dict_keywords):
         if keyword not in known_options:
-            if renamed := find_renamed_option(command, keyword):
-                raise UserError(f"unknown option {keyword!r}", f"use {renamed.key!r} instead")
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise make_unknown_name_error("option", keyword, known_options, listing=listing)
         key, annotation, field, _ = known_options[keyword]

@@ -6,9 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from mlscale.commands.base import Command
 from mlscale.core.config.fields import get_display_name, get_field_types, unwrap_optional
-from mlscale.core.runs.migration.config_keys import find_new_key
 
 
 class Option(NamedTuple):
@@ -48,9 +46,3 @@ def get_options_by_name(config_type: Any) -> dict[str, Option]:
         if option.field.metadata.get("unprefixed"):
             options.setdefault(option.field.name, option)
     return options
-
-
-def find_renamed_option(command: Command[Any], old_key: str) -> Option | None:
-    """Return the option that has replaced a dotted key, if there is one."""
-    new_key = find_new_key(command.name, old_key)
-    return get_options_by_name(command.config_type).get(new_key) if new_key else None

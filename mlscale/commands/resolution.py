@@ -45,7 +45,7 @@ def resolve_config[ConfigT: DataclassInstance](
             tuples may be given as command-line strings.
         preset: Name of the preset to start from.
         config_file: JSON, YAML or TOML file with config keys, such as a run's `config.json`.
-        run_options: Receives the file's `require` entry, and any `notes` about the file.
+        run_options: Receives the file's `require` entry.
 
     Raises:
         UserError: If the preset, a key or a value is invalid, or a required option is missing.
@@ -53,11 +53,8 @@ def resolve_config[ConfigT: DataclassInstance](
     config_type = command.config_type
     file_values = {}
     if config_file is not None:
-        notes: list[str] = []
         with _use_given_encoding(options):
-            file_values = read_config_file(config_file, command.name, config_type, notes.append)
-        if run_options is not None and notes:
-            run_options["notes"] = tuple(notes)
+            file_values = read_config_file(config_file, command.name, config_type)
         if run_options is not None and "require" in file_values:
             run_options["require"] = file_values.pop("require")
         try:

@@ -48,7 +48,12 @@ from mlscale.core.runs.files import find_changed_files, find_run_files
 from mlscale.core.runs.manifest import RunManifest
 from mlscale.core.runs.migration.changed_rules import ChangedRule
 from mlscale.core.runs.migration.result_keys import rename_record
-from mlscale.core.runs.migration.resuming import CONTINUABLE_STUDIES, find_earlier_rules
+from mlscale.core.runs.migration.resuming import (
+    CONTINUABLE_STUDIES,
+    EARLY_RELEASE_HINT,
+    find_earlier_rules,
+    has_first_format,
+)
 from mlscale.core.runs.migration.settings import TASK_STUDIES
 from mlscale.core.runs.stored import read_run
 
@@ -108,20 +113,12 @@ BASELINES = [
 ]
 OTHER_DATA = {(commit, name) for commit in ("9b14b53", "9c5f501") for name in ("probe", "int8")}
 """Runs that were calibrated on random tokens. Today's commands sample them from the model."""
-AFFECTED_RUNS = {
-    "chat labels": {("6fd205aa", "chat-tuned")},
-    "column detection": {("8b5d5ca3", "columns-questions"), ("8b5d5ca3", "columns-documents")},
-    "corpus column": set(),
-    "corpus reading": set(),
-    "dtype of frozen weights": set(),
-    "frozen towers": set(),
-    "loss of a PEFT model": set(),
-    "token rows": set(),
+RUNS_WITH_OTHER_EXAMPLES = {
+    ("6fd205aa", "chat-tuned"),
+    ("8b5d5ca3", "columns-questions"),
+    ("8b5d5ca3", "columns-documents"),
 }
-"""The interrupted runs to which a rule with `confirmed_by` makes a difference.
-
-The other runs must resume despite it. A rule that is not listed may stop any run it applies to.
-"""
+"""Interrupted runs that must not resume, because their labels or columns are read differently."""
 RESUMED = [
     pytest.param(commit, name, marks=get_mark(commit, name))
     for commit, names in INTERRUPTED.items()
@@ -424,6 +421,13 @@ def omit_redefined_metrics(found: list[str]) -> list[str]:
     return [item for item in found if "/size_ratio/" not in item]
 
 
+def may_read_other_examples(path: Path) -> bool:
+    """Return whether a run read its texts with the columns and splits of 0.5.0 or earlier."""
+    stored = read_run(path)
+    reads_texts = stored.study.startswith(("tokenize.", "pretrain.", "quant.survey"))
+    return has_first_format(path) and (reads_texts or bool(stored.config.get("model")))
+
+
 def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[ChangedRule]) -> None:
     """Check that a training run continues from its weights, and that any other starts again."""
     earlier = read_run(path)
@@ -437,7 +441,7 @@ def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[Change
         return
     assert ("--continue-from" in error.hint) == (earlier.study in CONTINUABLE_STUDIES)
     if earlier.study not in CONTINUABLE_STUDIES:
-        with pytest.raises(mlscale.UserError, match=rules[0].name):
+        with pytest.raises(mlscale.UserError, match=re.escape(error.message)):
             mlscale.run(earlier.study, out=path, **options)
         assert mlscale.run(earlier.study, out=path, overwrite=True, **options).status == "complete"
         return
@@ -446,7 +450,7 @@ def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[Change
     result = mlscale.run(earlier.study, out=out, continue_from=path, epochs=1, **options)
     assert result.status == "complete"
     assert read_files(path) == files
-    has_other_split = any(rule.confirmed_by == "data" or rule.changes_test_set for rule in rules)
+    has_other_split = not rules or any(rule.changes_test_set for rule in rules)
     if earlier.config["model"] and has_other_split:
         assert not TEST_SCORES & result.metrics.keys()
 
@@ -461,12 +465,7 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
         pytest.skip("needs the elastic extra")
     path = shutil.copytree(stored / "stopped" / name, tmp_path / name)
     rules = find_earlier_rules(read_run(path).study, path)
-    certain = [
-        rule
-        for rule in rules
-        if rule.confirmed_by is None or (commit, name) in AFFECTED_RUNS.get(rule.name, ())
-    ]
-    possible = certain + [rule for rule in rules if rule.name not in AFFECTED_RUNS]
+    certain = [rule for rule in rules if rule.confirmed_by is None]
     files = read_files(path)
     error = None
     try:
@@ -474,12 +473,16 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
     except mlscale.UserError as caught:
         error = caught
     if error is not None:
-        named = [rule for rule in possible if rule.name in error.message]
-        assert named, error.message
+        if certain:
+            assert all(rule.name in error.message for rule in certain), error.message
+        else:
+            assert may_read_other_examples(path), error.message
+            assert EARLY_RELEASE_HINT in error.hint
         assert read_files(path) == files
-        assert_remedy_works(path, error, named)
+        assert_remedy_works(path, error, certain)
         return
     assert not certain
+    assert (commit, name) not in RUNS_WITH_OTHER_EXAMPLES
 
     result = read_result(path)
     assert result["status"] == "complete"
@@ -600,8 +603,9 @@ def test_runs_resume_completes_killed_run_without_manifest(
     try:
         assert mlscale.run("runs.resume", run=path, quiet=True).status == "complete"
     except mlscale.UserError as error:
-        message = error.message
-    assert not message or any(rule.name in message for rule in rules), message
+        message = f"{error.message} {error.hint}"
+    causes = [EARLY_RELEASE_HINT, *(rule.name for rule in rules)]
+    assert not message or any(cause in message for cause in causes), message
     assert not find_changed_files(path, get_command(study).policy)
     assert read_files(path).items() >= added.items()
 
@@ -629,7 +633,9 @@ def test_stored_run_is_a_baseline_for_its_command_unless_its_test_set_has_change
     # Defaults have changed, so a gate may fail. Exit code 2 means that the runs are not comparable.
     has_changed = baseline.get("earlier_rules") or (commit, command.out) in OTHER_DATA
     rules = find_earlier_rules(baseline["study"], stored / command.out)
-    may_have_changed = any(rule.name not in AFFECTED_RUNS for rule in rules)
+    may_have_changed = may_read_other_examples(stored / command.out) or any(
+        rule.confirmed_by is None for rule in rules
+    )
     exit_code = run_command(check)
     if has_changed:
         assert exit_code == 2

@@ -30,9 +30,6 @@ from mlscale.core.user_code import shadowed
 from mlscale.core.user_code.call_monitor import monitor_user_calls
 from mlscale.core.user_code.protection.guard import protect_user_files
 
-PICKLED_MODULE_PREFIX = "_mlscale_user_"
-"""Precedes the file's name in the pickles, e.g. caches, that its code wrote in earlier releases."""
-
 
 @dataclass(slots=True)
 class _Imports:
@@ -133,9 +130,8 @@ def import_user_file(path: Path, flag: str) -> ModuleType:
     if spec is None:
         raise ImportError(f"{path} is not a Python file")
     module = importlib.util.module_from_spec(spec)
-    for key in (name, f"{PICKLED_MODULE_PREFIX}{path.stem}"):
-        imports.replaced.setdefault(key, sys.modules.get(key))
-        sys.modules[key] = module
+    imports.replaced.setdefault(name, sys.modules.get(name))
+    sys.modules[name] = module
     imports.modules[source] = module
     imports.flags[source] = {flag}
 

@@ -1,7 +1,9 @@
 """Rules that have changed, so that a stored run may not continue as it began.
 
-No code repeats an earlier rule. A run that used one still opens, but resuming it fails and names
-the rule. To change a rule, add one entry to `CHANGED_RULES`. Its `version` is the `FORMAT_VERSION`
+A run that used such a rule still opens, but resuming it fails and names the rule. A rule that only
+changes the examples needs no entry, since their digest already stops the run.
+
+To change a rule, add one entry to `CHANGED_RULES`. Its `version` is the `FORMAT_VERSION`
 of the next release: if the current one has been released, increment it.
 """
 
@@ -15,7 +17,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from mlscale.core.runs.manifest import RunManifest, read_manifest
 from mlscale.core.runs.migration.settings import TASK_STUDIES
@@ -85,9 +87,8 @@ class ChangedRule:
         version: The first format version whose runs do not use the rule.
         studies: The names or patterns of the affected studies.
         applies: Whether a stored run may have used the rule.
-        confirmed_by: Lets a run resume if the rule made no difference to it. "data" means that the
-            digest of its examples would differ, and a function tests its `TrainingTask`. With
-            None, no run to which the rule applies can resume.
+        confirmed_by: Lets a run resume if the rule made no difference to it, by testing its
+            `TrainingTask`. With None, no run to which the rule applies can resume.
         changes_test_set: Whether the run was evaluated or tuned on other examples than today's. It
             is then no baseline for a new run. `applies` must need only the config.
     """
@@ -97,7 +98,7 @@ class ChangedRule:
     version: int
     studies: tuple[str, ...]
     applies: Callable[[EarlierRun], bool]
-    confirmed_by: Literal["data"] | Callable[[Any], bool] | None = None
+    confirmed_by: Callable[[Any], bool] | None = None
     changes_test_set: bool = False
 
 
@@ -144,32 +145,6 @@ def _has_adapter_without_task_type(task: Any) -> bool:
 
 CHANGED_RULES = (
     ChangedRule(
-        name="column detection",
-        change="the columns, the header and the missing values of a table are detected differently",
-        version=2,
-        studies=(*TASK_STUDIES, *FINETUNING_STUDIES),
-        applies=lambda run: (
-            run.used("columns_version", below=3) and (run.has_model or "model" not in run.config)
-        ),
-        confirmed_by="data",
-    ),
-    ChangedRule(
-        name="calibration columns",
-        change="quant reads the same column of a labeled table as training does",
-        version=2,
-        studies=("quant.survey",),
-        applies=lambda run: bool(run.config.get("text")),
-        confirmed_by="data",
-    ),
-    ChangedRule(
-        name="corpus column",
-        change="the column named text is read, and not the longest one",
-        version=2,
-        studies=("tokenize.train", "tokenize.compare"),
-        applies=_detected_corpus_column_by_length,
-        confirmed_by="data",
-    ),
-    ChangedRule(
         name="encoded column",
         change="the column named text is read, and not the longest one",
         version=2,
@@ -177,25 +152,6 @@ CHANGED_RULES = (
         applies=lambda run: (
             _detected_corpus_column_by_length(run) and not _has_only_text_files(run)
         ),
-    ),
-    ChangedRule(
-        name="corpus reading",
-        change="each record ends with an end token, and the test split of a corpus is held out",
-        version=2,
-        studies=TASK_STUDIES,
-        applies=lambda run: run.has_model and run.used("data_version", below=2),
-        confirmed_by="data",
-    ),
-    ChangedRule(
-        name="chat labels",
-        change=(
-            "conversations are sampled and labeled differently, and their template gets the date "
-            "of --template-date"
-        ),
-        version=2,
-        studies=TASK_STUDIES,
-        applies=lambda run: run.has_model and run.used("finetuning_version", below=3),
-        confirmed_by="data",
     ),
     ChangedRule(
         name="dtype of frozen weights",
@@ -265,39 +221,12 @@ CHANGED_RULES = (
         applies=lambda run: run.manifest.has_untracked_work,
     ),
     ChangedRule(
-        name="automatic split",
-        change="each example is held out by the hash of its own input",
-        version=2,
-        studies=TASK_STUDIES,
-        applies=lambda run: run.has_model and not run.config.get("test_data"),
-        confirmed_by="data",
-    ),
-    ChangedRule(
-        name="fine-tuning splits",
-        change=(
-            "each example is held out by the hash of its own text, and a lone validation split is "
-            "the test set"
-        ),
-        version=2,
-        studies=FINETUNING_STUDIES,
-        applies=lambda _: True,
-        confirmed_by="data",
-    ),
-    ChangedRule(
         name="learning rate selection",
         change="a sweep holds out validation examples, and chooses on them and not on the test set",
         version=2,
         studies=("batch.study", "interlock.bench", "decentral.bench"),
         applies=lambda _: True,
         changes_test_set=True,
-    ),
-    ChangedRule(
-        name="evaluation text",
-        change="a part of the corpus is held out, and the tokenizers are measured on it",
-        version=2,
-        studies=("tokenize.compare",),
-        applies=lambda _: True,
-        confirmed_by="data",
     ),
     ChangedRule(
         name="word splitting",
@@ -307,28 +236,6 @@ CHANGED_RULES = (
         applies=lambda run: (
             bool(run.first_record) and run.first_record.get("pre_tokenization", 1) == 1
         ),
-    ),
-    ChangedRule(
-        name="token IDs",
-        change="tokenizer.json is used as written, and small files share a shard",
-        version=2,
-        studies=("tokenize.encode",),
-        applies=lambda run: run.manifest.has_untracked_work,
-        confirmed_by="data",
-    ),
-    ChangedRule(
-        name="encoded text",
-        change=(
-            "text files keep their line breaks if the tokenizer has them, and the validation and "
-            "test files of a directory are left out"
-        ),
-        version=2,
-        studies=("tokenize.encode",),
-        applies=lambda run: (
-            run.config.get("line_ends") == run.config.get("documents") == "auto"
-            or any(entry.kind != "file" for entry in run.manifest.inputs)
-        ),
-        confirmed_by="data",
     ),
     ChangedRule(
         name="Stable-Baselines3 actions",

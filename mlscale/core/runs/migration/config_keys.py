@@ -70,9 +70,6 @@ RENAMED_KEYS: StudyTable[str] = {
 }
 """Today's name of each old dotted key, within the same group."""
 
-REPLACED_KEYS = {"relabel": "continue_from"}
-"""Settings whose successor takes another kind of value, so that no file can be converted."""
-
 RENAMED_CHOICES: StudyTable[Mapping[str, str]] = {
     DQN_STUDIES: {
         "learn.head": {"duelling": "dueling"},
@@ -120,12 +117,6 @@ def rename_config(study: str, values: Mapping[Any, Any]) -> dict[Any, Any]:
         return renamed
 
     return rename_group(values, "", "")
-
-
-def find_new_key(study: str, key: str) -> str | None:
-    """Return today's name of an old dotted key, for the error about a flag or a keyword."""
-    (new_key,) = rename_config(study, {key: None})
-    return REPLACED_KEYS.get(key) if new_key == key else new_key
 
 
 def _rename_choice(value: Any, spellings: Mapping[str, str]) -> Any:

@@ -31,13 +31,6 @@ def migrate_config_file(study: str, values: Mapping[Any, Any], file: Path) -> di
     return rename_config(study, {key: value for key, value in values.items() if key not in dropped})
 
 
-def describe_dropped_settings(values: Mapping[Any, Any], file: Path) -> list[str]:
-    """Return a note if a `--config` file selects earlier rules, which no longer exist."""
-    names = [name for name, today in RULE_SETTINGS.items() if values.get(name, today) != today]
-    note = f"{file}: ignoring {', '.join(names)}, because earlier rules can no longer be selected"
-    return [note] if names else []
-
-
 def migrate_config(study: str, stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     """Return the settings of a stored run in today's form.
 

@@ -18,6 +18,13 @@ from mlscale.core.system.shell import format_shell_command
 
 CONTINUABLE_STUDIES = ("decentral.train", "batch.train", "interlock.train")
 """Studies with `--continue-from`. The others would mix results of two rules."""
+EARLY_RELEASE_HINT = "this run began in mlscale 0.5.0 or earlier, which read data differently"
+
+
+def has_first_format(directory: Path) -> bool:
+    """Return whether a readable run directory was last written by 0.5.0 or earlier."""
+    file = directory / "config.json"
+    return read_version(from_json(file.read_bytes()), file) == 1
 
 
 def find_earlier_rules(study: str, directory: Path) -> list[ChangedRule]:
@@ -48,6 +55,7 @@ class EarlierRules:
         self._study = study
         self._directory = directory
         self._rules = find_earlier_rules(study, directory) if directory else []
+        self._has_first_format = directory is not None and has_first_format(directory)
         self._reject([rule for rule in self._rules if rule.confirmed_by is None])
 
     @property
@@ -58,28 +66,23 @@ class EarlierRules:
     def check_task(self, task: Any) -> None:
         """Raise `UserError` if one of the rules makes a difference to the run's `TrainingTask`."""
         self._reject(
-            [
-                rule
-                for rule in self._rules
-                if callable(rule.confirmed_by) and rule.confirmed_by(task)
-            ]
+            [rule for rule in self._rules if rule.confirmed_by and rule.confirmed_by(task)]
         )
 
     @contextlib.contextmanager
     def explain_changed_data(self) -> Iterator[None]:
-        """Name the rules if the examples differ, although the run's files have been verified."""
+        """Give the likely cause if an early run has other examples from the same files."""
         try:
             yield
-        except ChangedInputError:
-            rules = [rule for rule in self._rules if rule.confirmed_by == "data"]
-            self._reject(rules, is_any=True)
+        except ChangedInputError as error:
+            if self._directory is not None and self._has_first_format:
+                error.hint = f"{EARLY_RELEASE_HINT}; {self._suggest_remedy(self._directory)}"
             raise
 
-    def _reject(self, rules: Sequence[ChangedRule], *, is_any: bool = False) -> None:
+    def _reject(self, rules: Sequence[ChangedRule]) -> None:
         if not rules or self._directory is None:
             return
-        conjunction = " or " if is_any else " and "
-        changes = conjunction.join(f"{rule.name} (today, {rule.change})" for rule in rules)
+        changes = " and ".join(f"{rule.name} (today, {rule.change})" for rule in rules)
         raise UserError(
             f"cannot resume {self._directory}: it began under an earlier rule for {changes}",
             self._suggest_remedy(self._directory),

@@ -5,14 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-import mlscale
 from mlscale.commands.registry import get_all_commands
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.runs.migration.changed_rules import CHANGED_RULES
 from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.schema_ids import FORMAT_VERSION
-
-TRAINING = {"preset": "tiny", "epochs": 1, "device": "cpu", "quiet": True}
 
 
 def write_run(path, config, record=None):
@@ -48,7 +46,7 @@ def test_changed_rules_have_unique_names_and_known_studies():
 def test_earlier_rules_rejects_only_affected_runs(study, config, record, rule, tmp_path):
     write_run(tmp_path, {"model": None, **config}, record)
     if rule is None:
-        assert set(EarlierRules(study, tmp_path).names) <= {"token IDs"}
+        assert not EarlierRules(study, tmp_path).names
     else:
         with pytest.raises(UserError, match=rule):
             EarlierRules(study, tmp_path)
@@ -77,8 +75,11 @@ def test_check_task_rejects_only_a_model_that_a_rule_changes(config, towers, row
     assert "--continue-from" not in caught.value.hint
 
 
-def test_config_file_that_selects_an_earlier_rule_gets_a_note(tmp_path, capsys):
-    (tmp_path / "c.json").write_text('{"imagenet_version": 1, "data_version": 2}')
-    options = TRAINING | {"quiet": False}
-    mlscale.run("batch.train", config=tmp_path / "c.json", out=tmp_path / "run", **options)
-    assert "ignoring imagenet_version, because" in capsys.readouterr().err
+@pytest.mark.parametrize("config", [{}, {"schema": "mlscale.config/2"}])
+def test_explain_changed_data_suggests_continuing_only_an_early_run(config, tmp_path):
+    write_run(tmp_path, config)
+    (tmp_path / "checkpoints").mkdir()
+    rules = EarlierRules("batch.train", tmp_path)
+    with pytest.raises(ChangedInputError) as caught, rules.explain_changed_data():
+        raise ChangedInputError("other examples", "restore them")
+    assert ("--continue-from" in caught.value.hint) == (not config)

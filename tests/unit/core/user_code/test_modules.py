@@ -171,7 +171,7 @@ def test_scope_leaves_no_module_or_import_path_behind():
     assert sys.path == path
 
 
-@pytest.mark.parametrize("module_name", ["__main__", "mine", "_mlscale_user_mine"])
+@pytest.mark.parametrize("module_name", ["__main__", "mine"])
 def test_stored_pickles_find_the_classes_of_a_file(module_name):
     with user_code_scope():
         module = load("mine.py", "class Rows: pass")
