@@ -185,6 +185,7 @@ OTHER_SETTINGS = {
         pretrain.predict:batch_size
         pretrain.run:length pretrain.finetune:length decentral.bench:k0
         decentral.train:micro_batch_size decentral.bench:micro_batch_size data.inspect:seq_len
+        quant.diff:seq_len
     """,
     "a batch size that is accumulated from micro-batches": """
         batch.train:batch_size batch.probe:batch_size
