@@ -360,6 +360,7 @@ def write_models(folder: Path) -> None:
     write_classifier(folder, sizes)
     write_module_weights(MODULE_SOURCE, "Net", folder / "net.safetensors")
     write_module_weights(SCORER_SOURCE, "Scorer", folder / "scorer.safetensors")
+    write_onnx_file(folder)
     write_images(folder / "images")
     if importlib.util.find_spec("gguf"):
         from gguf_templates import make_moe, save_checkpoint, write_template
@@ -367,6 +368,27 @@ def write_models(folder: Path) -> None:
         moe = make_moe(hidden_size=32, num_hidden_layers=1, tie_word_embeddings=True).bfloat16()
         tokenizer = save_checkpoint(moe, folder / "moe")
         write_template(folder / "moe.gguf", moe.float(), tokenizer)
+
+
+def write_onnx_file(folder: Path) -> None:
+    """Write a two-layer MLP as mlp.onnx, and its examples as mlp.npz."""
+    import numpy as np
+    import onnx
+
+    rng = np.random.default_rng(0)
+    model = onnx.parser.parse_model("""
+        <ir_version: 10, opset_import: ["": 21]>
+        mlp (float[batch, 32] features) => (float[batch, 32] scores) {
+            hidden = MatMul(features, first)
+            active = Relu(hidden)
+            scores = MatMul(active, second)
+        }
+    """)
+    for name, shape in (("first", (32, 64)), ("second", (64, 32))):
+        weight = rng.normal(0, 0.2, shape).astype(np.float32)
+        model.graph.initializer.append(onnx.numpy_helper.from_array(weight, name))
+    onnx.save(model, folder / "mlp.onnx")
+    np.savez(folder / "mlp.npz", features=rng.normal(size=(64, 32)).astype(np.float32))
 
 
 def write_base_models(folder: Path, sizes: dict[str, int]) -> None:

@@ -408,6 +408,16 @@ ADDED_IN_18552B64 = (
         f"{EXPORT_ONNX} --ckpt scorer.safetensors --model-factory scorer.py:build", "onnx-module"
     ),
 )
+ADDED_IN_37B53EA4 = (
+    Command(f"{QUANTIZE_MODULE} --scheme w8", "module-w8"),
+    Command(
+        "quant quantize --preset tiny --ckpt decoder --scheme w8 --format mlscale", "mlscale-w8"
+    ),
+    Command("quant quantize --ckpt mlp.onnx --inputs mlp.npz --scheme w8a8", "onnx-file"),
+    Command("quant quantize --ckpt mlp.onnx --inputs mlp.npz --scheme w8", "onnx-file-w8"),
+    Command("quant probe --ckpt mlp.onnx --inputs mlp.npz", "onnx-file-probe"),
+    Command("atari watch --ckpt played --episode 0 --game pong --format gif", "episode-video", ("played",)),
+)
 GROWN = {"custom-grown": ("atc,methods.py:Lookahead", "atc")}
 """Sweeps that are stored after growing, with their final list and their first one."""
 
@@ -420,12 +430,14 @@ ADDED = {
     "0a5c0ae1": ADDED_IN_0A5C0AE1,  # 0.4.0
     "afd388e5": ADDED_IN_AFD388E5,  # 0.5.0
     "18552b64": ADDED_IN_18552B64,  # 0.6.0
+    "37b53ea4": ADDED_IN_37B53EA4,  # 0.7.0
 }
 """The commands that each released commit introduced, oldest first, with its version."""
 COMMANDS = dict(zip(ADDED, itertools.accumulate(ADDED.values()), strict=True))
 """All commands of each released commit."""
-# Its runs come from Python 3.14, for which the elastic extra does not exist.
-COMMANDS["18552b64"] = tuple(item for item in COMMANDS["18552b64"] if item.out != "custom-elastic")
+# Their runs come from Python 3.14, for which the elastic extra does not exist.
+for _commit in ("18552b64", "37b53ea4"):
+    COMMANDS[_commit] = tuple(item for item in COMMANDS[_commit] if item.out != "custom-elastic")
 SCHEMA_1_COMMITS = tuple(itertools.takewhile(lambda commit: commit != "18552b64", ADDED))
 """The releases before 0.6.0, whose results have the schema `mlscale.result/1`."""
 
@@ -535,6 +547,7 @@ INTERRUPTED["18552b64"] = (
     "custom-controller-input",
     "custom-cached",
 )
+INTERRUPTED["37b53ea4"] = (*INTERRUPTED["18552b64"], "recipe", "terrain-train")
 
 ONLY_RESUMED = (
     "atari-replay",
@@ -556,7 +569,7 @@ ONLY_RESUMED = (
     "bench-tuned",
 )
 """Slow commands that the tests resume from a stored run, but do not run from the start."""
-ONLY_NIGHTLY = tuple(command.out for command in ADDED_IN_18552B64)
+ONLY_NIGHTLY = tuple(command.out for command in (*ADDED_IN_18552B64, *ADDED_IN_37B53EA4))
 """Commands that only the nightly tests run from the start. CI uses their stored runs."""
 
 

@@ -80,7 +80,9 @@ def compute_fp8_logits(folder: Path) -> dict[str, Any]:
     }
 
 
-def compute_module_logits(folder: Path) -> dict[str, Any]:
+def compute_module_logits(
+    folder: Path, names: tuple[str, ...] = QUANTIZED_MODULES
+) -> dict[str, Any]:
     """Return the logits of each quantized module, loaded by mlscale and by its own script."""
     import runpy
 
@@ -91,7 +93,7 @@ def compute_module_logits(folder: Path) -> dict[str, Any]:
     build_module = runpy.run_path(str(folder / "net.py"))["Net"]
     ids = torch.tensor([[5, 1, 14]])
     outputs = {}
-    for name in QUANTIZED_MODULES:
+    for name in names:
         export = folder / name / "model"
         dequantize = runpy.run_path(str(export / "dequantize.py"))["dequantize_state_dict"]
         dequantized = build_module()
@@ -102,6 +104,12 @@ def compute_module_logits(folder: Path) -> dict[str, Any]:
                 "dequantized": dequantized(ids),
             }
     return outputs
+
+
+def compute_w8_logits(folder: Path) -> dict[str, Any]:
+    """Return the logits of the decoder and of the module with int8 weights only."""
+    decoder_logits = compute_quantized_logits(folder, ("mlscale-w8",))
+    return decoder_logits | compute_module_logits(folder, ("module-w8",))
 
 
 def compute_code_token_ids(folder: Path) -> dict[str, Any]:
@@ -315,6 +323,19 @@ def compute_onnx_export_outputs(folder: Path) -> dict[str, Any]:
     return outputs
 
 
+def compute_onnx_file_outputs(folder: Path) -> dict[str, Any]:
+    """Return the outputs of the quantized copies of an ONNX file."""
+    import numpy as np
+    import onnxruntime
+
+    inputs = {"features": np.load(folder / "mlp.npz")["features"][:1]}
+    files = {name: folder / name / "model" / "model.onnx" for name in ("onnx-file", "onnx-file-w8")}
+    return {
+        name: onnxruntime.InferenceSession(str(file)).run(None, inputs)[0]
+        for name, file in files.items()
+    }
+
+
 def write_recorded_games(folder: Path) -> None:
     """Record games that end in different ways, for two seeds and both purposes."""
     import itertools
@@ -459,6 +480,7 @@ LOADERS["18552b64"] = (
     resume_lightning_checkpoint,
     resume_gossip_state_dicts,
 )
+LOADERS["37b53ea4"] = (*LOADERS["18552b64"], compute_w8_logits, compute_onnx_file_outputs)
 WRITERS = {
     continue_qd_searches: write_qd_states,
     score_recorded_games: write_recorded_games,
@@ -472,6 +494,7 @@ QUANTIZED_LOADERS = (
     compute_fp8_logits,
     compute_module_logits,
     compute_onnx_export_outputs,
+    compute_onnx_file_outputs,
 )
 """Loaders of models that round their activations."""
 

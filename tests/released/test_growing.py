@@ -18,6 +18,7 @@ EXTENSIONS = (
     ("recipe", "--dropouts 0,0.1", "--dropouts 0,0.1,0.2"),
     ("atari-study", "--agents dqn", "--agents dqn,dqn_mbe"),
 )
+CUSTOM_EXTENSION = ("custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed --lr 0.01")
 
 
 def extend(commit: str, name: str, old: str, new: str, folder: Path):
@@ -32,9 +33,14 @@ def extend(commit: str, name: str, old: str, new: str, folder: Path):
 @pytest.mark.parametrize(
     ("commit", "name", "old", "new"),
     [
-        ("18552b64", "custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed --lr 0.01"),
+        nightly("18552b64", *CUSTOM_EXTENSION),
+        ("37b53ea4", *CUSTOM_EXTENSION),
         nightly("18552b64", "bench", "--graphs ring", "--graphs ring,exp"),
-        *(nightly(commit, *case) for commit in ("afd388e5", "18552b64") for case in EXTENSIONS),
+        *(
+            nightly(commit, *case)
+            for commit in ("afd388e5", "18552b64", "37b53ea4")
+            for case in EXTENSIONS
+        ),
     ],
 )
 def test_stored_sweep_trains_only_the_added_method(commit, name, old, new, tmp_path):

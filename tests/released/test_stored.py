@@ -123,6 +123,7 @@ RESUMED = [
     pytest.param(commit, name, marks=get_mark(commit, name))
     for commit, names in INTERRUPTED.items()
     for name in names
+    if (commit, name) != ("18552b64", "custom-cached")  # It has a test of its own.
 ]
 EDITED_FILES = {
     **dict.fromkeys(("encoder", "tuned"), "model/model.safetensors"),
@@ -162,7 +163,7 @@ NOT_COMPARED |= {
     (later, name): reason
     for (commit, name), reason in NOT_COMPARED.items()
     if commit == "6b53bf4d"
-    for later in ("6fd205aa", "8b5d5ca3", "0a5c0ae1", "afd388e5", "18552b64")
+    for later in ("6fd205aa", "8b5d5ca3", "0a5c0ae1", "afd388e5", "18552b64", "37b53ea4")
 }
 
 TIMING = re.compile(r"(seconds|cpu_s|training_s|waited_s|per_s|time_\d+)(/|$)")
@@ -510,6 +511,22 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
     if result["study"] == "atari.train":  # The training window omits the first half.
         found = [item for item in found if not item.startswith("/metrics/final_return/")]
     assert not omit_redefined_metrics(found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["18552b64"])
+def test_run_with_pickle_of_earlier_module_name_continues_without_it(
+    stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("own_classes.py", "examples.pkl"):
+        shutil.copy(stored / name, tmp_path)
+    path = shutil.copytree(stored / "stopped" / "custom-cached", tmp_path / "earlier")
+    monkeypatch.chdir(tmp_path)
+    options = {"config": path / "config.json", "continue_from": path, "trust": True, "quiet": True}
+    with pytest.raises(mlscale.UserError, match="_mlscale_user_own_classes"):
+        mlscale.run("batch.train", out="rejected", **options)
+    Path("examples.pkl").unlink()
+    assert mlscale.run("batch.train", out="continued", epochs=1, **options).status == "complete"
 
 
 @pytest.fixture(scope="module")
