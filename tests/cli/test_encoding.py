@@ -38,7 +38,8 @@ def test_migration_gives_cp1252_to_stored_runs_of_commands_that_read_text(comman
     names = {field.name for field in dataclasses.fields(command.config_type)}
     assert "encoding" in names or TEXT_OPTIONS.isdisjoint(names)
     file = Path("config.json")
-    expected = "cp1252" if "encoding" in names else None
+    # `quant diff` read no text while cp1252 was the default.
+    expected = "cp1252" if "encoding" in names and command.name != "quant.diff" else None
     assert migrate_config(command.name, {}, file).get("encoding") == expected
     assert migrate_config(command.name, {"encoding": None}, file)["encoding"] is None
     assert "encoding" not in migrate_config_file(command.name, {}, file)

@@ -42,6 +42,7 @@ OTHER_SUBJECTS = {
     "quant.probe.recommendation": ["quant.quantize"],
     "quant.probe.report.recommendation": ["quant.quantize"],
     "quant.probe.run": ["quant.quantize"],
+    "quant.survey.run": ["quant.probe"],
     "rl.dqn.atari": ["atari.eval"],
     "tokenize.tokenizer": ["tokenize.encode", "tokenize.train"],
 }

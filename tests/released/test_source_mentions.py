@@ -11,7 +11,6 @@ PACKAGE = Path(mlscale.__file__).parent
 MIGRATION = "core/runs/migration/"
 LOADERS = {
     "core/data/tokenizer_files.py": "token IDs of stored models",
-    "core/user_code/modules.py": "pickles that the user's code has cached",
     "tokenize/tokenizer/loading.py": "stored tokenizers",
     "tokenize/tokenizer/third_party.py": "stored tokenizers",
     "tokenize/encoding/run.py": "encoded shards",

@@ -25,11 +25,8 @@ from mlscale.quant.probe.report.recommendation import (
 )
 from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION
 from mlscale.quant.probe.terminal import summarize_export_commands, summarize_probe
-from mlscale.quant.quantize.output_wording import (
-    PLAIN_INT8_LABEL,
-    describe_effects,
-    summarize_outputs,
-)
+from mlscale.quant.quantize.output_table import PLAIN_INT8_LABEL, summarize_outputs
+from mlscale.quant.quantize.output_wording import describe_effects
 from mlscale.quant.schemes.declarations import PRIMARY_SCHEME
 from mlscale.quant.terminal import describe_examples, summarize_identification
 

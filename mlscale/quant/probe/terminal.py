@@ -34,7 +34,7 @@ from mlscale.quant.probe.report.weights import (
     NOT_MEASURED_STATEMENT,
     build_lowest_sqnr_table,
 )
-from mlscale.quant.quantize.output_wording import PLAIN_INT8_LABEL, summarize_outputs
+from mlscale.quant.quantize.output_table import PLAIN_INT8_LABEL, summarize_outputs
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
     TOKEN_KIND_PREFIXES,

@@ -14,7 +14,7 @@ from mlscale.core.runs.run import Run
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
 from mlscale.quant.quantize.gguf.report import build_gguf_sections
-from mlscale.quant.quantize.output_wording import build_output_table
+from mlscale.quant.quantize.output_table import build_output_table
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
 from mlscale.quant.quantize.terminal import (

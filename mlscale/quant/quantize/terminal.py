@@ -12,7 +12,7 @@ from mlscale.core.report.summary import Document, StyledText, SummaryBlock, to_p
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
-from mlscale.quant.quantize.output_wording import summarize_outputs
+from mlscale.quant.quantize.output_table import summarize_outputs
 from mlscale.quant.quantize.rows import OnnxTable, SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows

@@ -15,12 +15,12 @@ from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.probe.report.layers import NUM_MOST_SENSITIVE_LAYERS
 from mlscale.quant.probe.report.schemes import ERROR_METRIC_LABELS, WORST_OUTPUT_CAPTION
-from mlscale.quant.quantize.output_wording import (
+from mlscale.quant.quantize.output_table import (
     PLAIN_INT8_LABEL,
     build_output_table,
-    describe_effects,
     summarize_outputs,
 )
+from mlscale.quant.quantize.output_wording import describe_effects
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 COMMAND_CAPTION = "write the better model"

@@ -20,7 +20,7 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.analysis.rows import LayerRow, RecommendationTable
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION, WORST_OUTPUT_CAPTION
-from mlscale.quant.quantize.output_wording import PLAIN_INT8_LABEL, build_output_table
+from mlscale.quant.quantize.output_table import PLAIN_INT8_LABEL, build_output_table
 from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES, W8
 
 ERROR_HEADERS = {

@@ -27,7 +27,7 @@ STANDALONE_FILE = PACKAGE_DIR / "quant" / "runtime" / "standalone.py"
 """Copied into exports, where it runs without mlscale as a part of the user's own call."""
 LOADER = re.compile(r"\b(from_pretrained|from_config|get_peft_model)\b|^(transformers\.)?pipeline$")
 NOT_A_MODEL = re.compile(r"Config|config\b.*\.from_|config_class|Tokenizer|ObservationLayout")
-PREPROCESSOR_FILES = ("image_text.py", "images.py")
+PREPROCESSOR_FILES = ("image.py", "image_text.py", "images.py")
 MODEL_CLASS = re.compile(
     r"(For[A-Z]\w+|Model)$|^(cls|\w*_cls|\w*_class|(type|getattr|get_\w*class)\(.*\))$"
 )
