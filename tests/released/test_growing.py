@@ -18,7 +18,7 @@ EXTENSIONS = (
     ("recipe", "--dropouts 0,0.1", "--dropouts 0,0.1,0.2"),
     ("atari-study", "--agents dqn", "--agents dqn,dqn_mbe"),
 )
-CUSTOM_EXTENSION = ("custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed --lr 0.01")
+CUSTOM_EXTENSION = ("custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed")
 
 
 def extend(commit: str, name: str, old: str, new: str, folder: Path):
@@ -33,7 +33,7 @@ def extend(commit: str, name: str, old: str, new: str, folder: Path):
 @pytest.mark.parametrize(
     ("commit", "name", "old", "new"),
     [
-        nightly("18552b64", *CUSTOM_EXTENSION),
+        nightly("18552b64", *CUSTOM_EXTENSION[:2], f"{CUSTOM_EXTENSION[2]} --lr 0.01"),
         ("37b53ea4", *CUSTOM_EXTENSION),
         nightly("18552b64", "bench", "--graphs ring", "--graphs ring,exp"),
         *(

@@ -13,7 +13,7 @@ from typing import Any
 from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.numbers import format_interval, format_magnitude, format_percent
 from mlscale.core.report.summary import Document, to_plain_text
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.core.system.safe_text import escape_control_chars
 
 NEXT_TOKEN_ACCURACY = "next-token accuracy"  # noqa: S105

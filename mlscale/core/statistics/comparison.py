@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from mlscale.core.statistics.intervals import ConfidenceInterval, mean_interval, t_interval
+from mlscale.core.statistics.signs import get_interval_sign
 
 INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
 REFERENCE_VERDICT = "reference"
@@ -195,13 +196,6 @@ def compute_combined_interval(
         return summary["mean"], summary["mean"]
     dof = total_variance**2 / (seed_variance**2 / (num_seeds - 1) + variance**2 / (num_texts - 1))
     return t_interval(summary["mean"], total_variance, dof)
-
-
-def get_interval_sign(ci95: Sequence[float] | None) -> int | None:
-    """Return 1 if an interval is above zero, -1 if below, 0 if it includes zero, None if absent."""
-    if ci95 is None:
-        return None
-    return 1 if ci95[0] > 0 else -1 if ci95[1] < 0 else 0
 
 
 def assess_noninferiority(

@@ -19,9 +19,9 @@ from mlscale.core.statistics.comparison import (
     BIASED_DIFFERENCE,
     MeanDifference,
     Verdict,
-    get_interval_sign,
     get_verdict,
 )
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM, BASELINE_NAME
 from mlscale.decentral.bench.quality import QualityMetric, choose_ranking_metric
 from mlscale.decentral.bench.summary import (

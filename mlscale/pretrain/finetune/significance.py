@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 
 if TYPE_CHECKING:
     from mlscale.pretrain.finetune.comparison import ScoreDifference

@@ -15,7 +15,7 @@ from mlscale.core.report.answers import (
 )
 from mlscale.core.report.numbers import format_compact, format_count, format_magnitude
 from mlscale.core.report.summary import Document
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.quant.recipe.conditions import format_factor_level
 from mlscale.quant.recipe.rows import ConditionRow
 

@@ -14,8 +14,8 @@ from mlscale.core.statistics.comparison import (
     SeedSummary,
     Verdict,
     explain_missing_interval,
-    get_interval_sign,
 )
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow

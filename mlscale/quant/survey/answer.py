@@ -5,7 +5,7 @@ from __future__ import annotations
 from mlscale.core.report.answers import format_estimate, format_names, join_sentences
 from mlscale.core.report.numbers import format_fixed, format_magnitude
 from mlscale.core.report.summary import Document
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.quant.survey.results import METRIC_LABELS, SurveyMetric, find_training_steps
 
 TRENDS_BY_SIGN = {

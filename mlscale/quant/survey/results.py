@@ -11,8 +11,9 @@ from mlscale.core.report.numbers import format_mean_with_ci
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
-from mlscale.core.statistics.comparison import get_interval_sign, spearman_correlation
+from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.core.statistics.intervals import ConfidenceInterval
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.quant.identification import parse_training_step
 from mlscale.quant.survey.config import SurveyConfig
 

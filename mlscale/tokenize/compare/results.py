@@ -10,7 +10,7 @@ from mlscale.core.data.source import hash_texts
 from mlscale.core.report.numbers import format_interval, format_percent, format_percentage_points
 from mlscale.core.runs.results import to_jsonable
 from mlscale.core.runs.run import Run
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.core.system.files import to_json
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.compare.training import TokenizerPair, get_tokenizer_directory

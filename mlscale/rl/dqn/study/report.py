@@ -24,7 +24,7 @@ from mlscale.core.report.tables import (
 )
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.signs import get_interval_sign
 from mlscale.core.sweeps.report import CI_BAND_CAPTION, plot_mean_curve, use_compact_ticks
 from mlscale.rl.dqn.study.results import AgentDifferenceRow, AgentMetricsRow, StudyMetricName
 

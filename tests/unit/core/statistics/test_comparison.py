@@ -8,13 +8,13 @@ from mlscale.core.statistics.comparison import (
     assess_noninferiority,
     compute_combined_interval,
     compute_paired_difference,
-    get_interval_sign,
     get_verdict,
     index_by_seed,
     spearman_correlation,
     summarize_seed_curves,
     summarize_seeds,
 )
+from mlscale.core.statistics.signs import get_interval_sign
 
 
 @pytest.mark.parametrize(("num_seeds", "expected"), [(2, None), (5, None), (6, (2.5, 2.5))])
