@@ -416,7 +416,11 @@ ADDED_IN_37B53EA4 = (
     Command("quant quantize --ckpt mlp.onnx --inputs mlp.npz --scheme w8a8", "onnx-file"),
     Command("quant quantize --ckpt mlp.onnx --inputs mlp.npz --scheme w8", "onnx-file-w8"),
     Command("quant probe --ckpt mlp.onnx --inputs mlp.npz", "onnx-file-probe"),
-    Command("atari watch --ckpt played --episode 0 --game pong --format gif", "episode-video", ("played",)),
+    Command(
+        "atari watch --ckpt played --episode 0 --game pong --format gif",
+        "episode-video",
+        ("played",),
+    ),
 )
 GROWN = {"custom-grown": ("atc,methods.py:Lookahead", "atc")}
 """Sweeps that are stored after growing, with their final list and their first one."""
