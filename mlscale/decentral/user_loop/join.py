@@ -93,7 +93,7 @@ class UnevenInputs:
 
 
 class ShadowJoinHook(JoinHook):
-    """What a rank does once it has run out of data. See `Gossip.shadow` and `Gossip.settle`."""
+    """Join hook for a rank whose inputs are exhausted. See `Gossip.shadow` and `Gossip.settle`."""
 
     def __init__(self, shadow: Callable[[], None], settle: Callable[..., None]) -> None:
         self._shadow = shadow

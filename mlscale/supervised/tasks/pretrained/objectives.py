@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mlscale.supervised.tasks.pretrained.models import PretrainedModel
 
 LabelRole = Literal["labels", "probably labels", "probably metadata", "metadata"]
-"""What a column is that could hold labels."""
+"""The inferred role of a candidate label column."""
 
 ANSWER_FLAGS = "--objective causal-lm --text-column PROMPT --label-column ANSWER"
 ENCODER_DECODER_HINT = (
