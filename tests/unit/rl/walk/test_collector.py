@@ -5,6 +5,7 @@ import torch
 from emulated_physics import MujocoSimulation
 
 from mlscale.core.errors import WorkFailed
+from mlscale.core.training.precision import allow_tf32
 from mlscale.rl.robots import warp_physics
 from mlscale.rl.walk import environment, ppo, robot_batch
 from mlscale.rl.walk.config import TrainConfig
@@ -85,3 +86,17 @@ def test_ppo_trainer_keeps_weights_and_log_if_loss_is_not_finite(robot, monkeypa
         trainer.advance()
     assert (trainer.step, len(records)) == (32, 2)
     assert all(map(torch.equal, weights, trainer.networks.parameters().values()))
+
+
+def test_ppo_trainer_uses_tf32_only_during_an_iteration_on_cuda(robot, monkeypatch):
+    matmul = torch.backends.cuda.matmul
+    before = matmul.fp32_precision
+    trainer, _ = train(robot)
+    seen = []
+    monkeypatch.setattr(trainer._collector, "collect", lambda: seen.append(matmul.fp32_precision))
+    monkeypatch.setattr(trainer, "_update_step", lambda: seen.append(matmul.fp32_precision))
+    trainer.advance()
+    monkeypatch.setattr("mlscale.rl.walk.trainer.allow_tf32", lambda _: allow_tf32("cuda"))
+    trainer.advance()
+    assert seen == [before, before, "tf32", "tf32"]
+    assert matmul.fp32_precision == before != "tf32"
