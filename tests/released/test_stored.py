@@ -522,7 +522,7 @@ def test_run_with_pickle_of_earlier_module_name_continues_without_it(
         shutil.copy(stored / name, tmp_path)
     path = shutil.copytree(stored / "stopped" / "custom-cached", tmp_path / "earlier")
     monkeypatch.chdir(tmp_path)
-    options = {"config": path / "config.json", "continue_from": path, "trust": True, "quiet": True}
+    options = {"config": path / "config.json", "continue_from": path, "quiet": True}
     with pytest.raises(mlscale.UserError, match="_mlscale_user_own_classes"):
         mlscale.run("batch.train", out="rejected", **options)
     Path("examples.pkl").unlink()
