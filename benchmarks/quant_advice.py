@@ -23,6 +23,7 @@ from quant_streaming import run_mlscale
 from text_corpus import read_held_out_texts
 
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.quant.analysis.measurement import compare_handlers
 from mlscale.quant.analysis.outputs import QuantizingHandler
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.load import load_calibration_data
@@ -80,7 +81,7 @@ def compare_rules(model: str, tables: dict[str, Any], text: Path) -> None:
     }
     handlers = {name: QuantizingHandler("w8a8", {}, {}, kept) for name, kept in selections.items()}
     kl = []
-    for name, comparison in prober.compare(prober.list_batches(), handlers).items():
+    for name, comparison in compare_handlers(prober, prober.list_batches(), handlers).items():
         kl.append(np.array([comparison.estimate_error([i]).value for i in range(NUM_SEQUENCES)]))
         print(f"  {name}: {size(selections[name]) / 1e6:+.1f} MB, KL {kl[-1].mean():.3g}")
     print(f"  ratios: {format_mean_ratio(*kl[:2])}, {format_mean_ratio(*kl[2:4])}", flush=True)

@@ -42,7 +42,10 @@ from torch.nn import functional as F
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.statistics.comparison import spearman_correlation
+from mlscale.quant.analysis.calibration import calibrate
+from mlscale.quant.analysis.gradients import estimate_sensitivity
 from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.measurement import measure_schemes
 from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import sample_fisher_noise
@@ -59,8 +62,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.statistics.bootstrap import FloatArray
+    from mlscale.quant.analysis.calibration import CalibrationStats
     from mlscale.quant.analysis.intercept import MatmulCall
-    from mlscale.quant.analysis.prober import CalibrationStats
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.structure.linears import LinearRef
 
@@ -161,7 +164,7 @@ def accumulate_into(sums: dict[Any, Tensor], key: Any, value: Tensor) -> None:
 
 def compute_scores(prober: Prober, calibration: CalibrationStats) -> dict[str, Mapping[str, float]]:
     """Compute every sensitivity score, as {score name: {layer name: value}}."""
-    outputs, _ = prober.measure(calibration, schemes=(PRIMARY_SCHEME,), end_to_end=())
+    outputs, _ = measure_schemes(prober, calibration, schemes=(PRIMARY_SCHEME,), end_to_end=())
     weights = {name: fake_quantize_rows(linear.weight) for name, linear in prober.linears.items()}
     gradients, sampled_gradients = (
         GradientScores(prober, weights),
@@ -177,7 +180,7 @@ def compute_scores(prober: Prober, calibration: CalibrationStats) -> dict[str, M
         "fisher diagonal": gradients.fisher_diagonal(),
         "per token": gradients.per_token,
         "coherent": gradients.coherent,
-        "probe score": prober.estimate_sensitivity(),
+        "probe score": estimate_sensitivity(prober),
     }
     if prober.kind != HIDDEN_STATES_KIND:
         scores["sampled tokens"] = sampled_gradients.per_token
@@ -217,7 +220,7 @@ def measure_layer_errors(
 ) -> tuple[dict[str, list[float]], list[float]]:
     """Measure the output error per sequence with each layer quantized separately, then all."""
     end_s = time.monotonic() + time_limit_s
-    handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME)
+    handler = calibration.make_quantizing_handler(PRIMARY_SCHEME)
     names = np.random.default_rng(0).permutation(list(prober.linears)).tolist()
     by_layer: dict[str, list[float]] = {name: [] for name in names}
     together: list[float] = []
@@ -298,7 +301,7 @@ def evaluate_checkpoint(checkpoint: str, text: str, args: argparse.Namespace) ->
         raise SystemExit(loaded.why_no_model)
     seen, unseen = load_text_calibration_data(config, loaded).split(args.seen)
     prober = Prober(loaded.model, seen)
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     name = f"{model}-{args.seen}-{args.length}.json"
     cache = ResultCache(Path(args.keep) / name if args.keep else None)
     scores = cache.get("scores", compute_scores, prober, calibration)

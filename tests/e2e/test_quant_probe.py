@@ -27,6 +27,9 @@ from packaged_models import RXNMAPPER_MODEL, copy_reaction_model, find_package_p
 from runner import run_mlscale, run_python, start_mlscale, wait_until
 
 from mlscale.core.runs.metrics_log import read_records
+from mlscale.quant.analysis.calibration import calibrate
+from mlscale.quant.analysis.gradients import estimate_sensitivity
+from mlscale.quant.analysis.measurement import measure_schemes
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.loading.checkpoint import get_vocab_size
@@ -235,9 +238,9 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     sites = {(3, "input_layernorm"), (12, "post_attention_layernorm"), (25, "input_layernorm")}
     injected = {name for site in sites for name in inject_outliers(model, *site)}
     prober = Prober(model, sequences)
-    outputs, _ = prober.measure(prober.calibrate(), schemes=("w8a8",), end_to_end=())
+    outputs, _ = measure_schemes(prober, calibrate(prober), schemes=("w8a8",), end_to_end=())
     # Among the 210 layers, some with natural outliers rank as high as the injected ones.
-    assert injected <= set(rank_layers(prober.estimate_sensitivity())[:35])
+    assert injected <= set(rank_layers(estimate_sensitivity(prober))[:35])
     assert max(outputs.by_name[name].db()["w8a8"] for name in injected) < 20
     for number in range(len(model.model.layers)):
         for norm in LAYERS_BY_NORM:
@@ -248,7 +251,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     torch.testing.assert_close(logits, reference, rtol=1e-2, atol=1e-2)
     whole = ("w8a8", "llm-int8", "smoothquant")
     prober = Prober(model, sequences)
-    _, compared = prober.measure(prober.calibrate(), schemes=(), end_to_end=whole)
+    _, compared = measure_schemes(prober, calibrate(prober), schemes=(), end_to_end=whole)
     change = {
         name: comparison.row()["perplexity_change"]["value"]
         for name, comparison in compared.items()

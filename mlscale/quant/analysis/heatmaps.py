@@ -5,6 +5,7 @@ Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Collection
 
@@ -12,14 +13,31 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.block_replay import StopForward
-from mlscale.quant.analysis.intercept import MatmulCall
+from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.analysis.layer_inputs import LayerInput
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import ActivationHeatmap
+from mlscale.quant.calibration.examples import to_truncated_batch
 
 MAX_HEATMAP_TOKEN_CELLS = 64
 MAX_HEATMAP_CHANNEL_CELLS = 256
 HEATMAP_SIGNIFICANT_DIGITS = 4
+
+
+def record_heatmaps(prober: Prober, names: Collection[str]) -> dict[str, ActivationHeatmap]:
+    """Return heatmaps of the given layers' input magnitudes on the first example."""
+    recorder = HeatmapRecorder(names)
+    with (
+        contextlib.suppress(StopForward),
+        torch.inference_mode(),
+        intercept_matmuls(prober.model, prober.coverage.linears, recorder),
+    ):
+        prober.lazy_logits_forward(
+            to_truncated_batch(prober.examples.inputs[0], UNLIMITED_CONTEXT_LENGTH)
+        )
+    return recorder.by_name
 
 
 class HeatmapRecorder:

@@ -21,11 +21,12 @@ from mlscale.quant.analysis.block_replay import (
     find_replayable_stacks,
     record_blocks,
 )
+from mlscale.quant.analysis.calibration import CalibrationStats
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.intercept import MatmulHandler, intercept_matmuls
 from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.analysis.output_error import ErrorAccumulator
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import ErrorAdditivityTable, LayerRow
 from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
 from mlscale.quant.schemes.declarations import PRIMARY_SCHEME
@@ -58,7 +59,7 @@ def run_sensitivity_sweep(
         SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
         for batch in subset.batches(subset.num_positions)
     ]
-    handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME)
+    handler = calibration.make_quantizing_handler(PRIMARY_SCHEME)
 
     def measure_error(linears: Sequence[LinearRef]) -> float:
         accumulator = make_error_accumulator(prober.kind)

@@ -20,6 +20,7 @@ from torch import nn
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.runs.run import Run
 from mlscale.core.seeding import seed_global_rngs
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import PaddingNote
 from mlscale.quant.custom.batches import UserBatches
@@ -192,7 +193,7 @@ def read_fixed_batches(batches: Any) -> list[Any]:
 
 def _build_tables(prober: Prober) -> dict[str, Any]:
     """Run the probe's first pass and return the tables that it determines."""
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     layers = []
     for name in prober.linears:
         gains_I = prober.wiring.gains.get(prober.wiring.fed_by[name])

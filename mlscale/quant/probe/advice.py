@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.runs.reporter import DetailNote
 from mlscale.core.runs.run import Run
 from mlscale.core.system.files import to_json
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.calibration import CalibrationStats
+from mlscale.quant.analysis.measurement import measure_quantization_error
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import AdviceTable, LayerRow
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.families.gpt2 import NANOGPT_LAYOUT
@@ -185,7 +187,7 @@ def _search_for_target(
         nonlocal num_evaluations
         num_evaluations += 1
         kept = expand(leaders)
-        value = prober.quantization_error(calibration, kept=kept)
+        value = measure_quantization_error(prober, calibration, kept=kept)
         run.reporter.progress(num_evaluations, None, f"{len(kept)} layers kept: error {value:.3g}")
         return value
 

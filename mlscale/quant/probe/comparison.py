@@ -13,8 +13,9 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from mlscale.quant.analysis.forward import ForwardOutput, LazyLogitsOutput
+from mlscale.quant.analysis.measurement import Candidate, compare_candidates
 from mlscale.quant.analysis.model_error import ModelComparison
-from mlscale.quant.analysis.prober import Candidate, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
 from mlscale.quant.probe.evaluation_data import are_inputs_equal
 from mlscale.quant.quantize.evaluation import ReferenceOutputs, copy_without_weight
@@ -30,7 +31,7 @@ class KnownOutputs:
 
     Args:
         prober: Holds the model.
-        outputs: The outputs that `Prober.calibrate` has kept with `by_halves`, or none.
+        outputs: The outputs that `calibrate` has kept with `by_halves`, or none.
 
     Attributes:
         num_bytes: The memory that they take.
@@ -103,7 +104,7 @@ def compare_exports(
                 waiting.append(Candidate(export.scheme, outputs, export.comparison))
             else:  # the waiting outputs refer to the model's head, which is rounded only here
                 current = Candidate(export.scheme, outputs, export.comparison)
-                prober.compare_candidates(batches, [*waiting, current], references)
+                compare_candidates(prober, batches, [*waiting, current], references)
 
 
 def _store_hidden_states(

@@ -8,10 +8,13 @@ from typing import NamedTuple
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.calibration import CalibrationStats
+from mlscale.quant.analysis.gradients import backpropagate_errors
+from mlscale.quant.analysis.measurement import accumulate_error
 from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.output_error import LabelComparison
 from mlscale.quant.analysis.outputs import OutputSqnrPass
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
 from mlscale.quant.calibration.examples import describe_sequences
 from mlscale.quant.custom.batches import UserBatches
@@ -47,7 +50,8 @@ def rank_by_gradients(
         for name, stats in calibration.inputs.by_name.items()
     }
     try:
-        estimator = prober.backpropagate(
+        estimator = backpropagate_errors(
+            prober,
             PRIMARY_SCHEME,
             outliers,
             seed=seed,
@@ -84,9 +88,9 @@ def rank_by_measurement(prober: Prober, calibration: CalibrationStats) -> Rankin
     for name in prober.linears:
         prober.report_status(f"measuring {name}")
         kept = prober.linears.keys() - {name}
-        handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME, kept)
+        handler = calibration.make_quantizing_handler(PRIMARY_SCHEME, kept)
         comparison = ModelComparison(prober.kind)
-        prober.accumulate_error(comparison, batches, references, handler)
+        accumulate_error(prober, comparison, batches, references, handler)
         scores[name] = comparison.quantization_error
     return Ranking(MEASURED_RANKING_DESCRIPTION, scores, dict.fromkeys(RANKED_SCHEMES, scores))
 

@@ -15,9 +15,11 @@ from mlscale.core.config.fields import get_display_name
 from mlscale.core.report.numbers import format_percent
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
+from mlscale.quant.analysis.calibration import CalibrationStats, calibrate
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.measurement import Candidate, compare_candidates
 from mlscale.quant.analysis.model_error import ModelComparison, UnknownOutputComparison
-from mlscale.quant.analysis.prober import CalibrationStats, Candidate, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import MeasuredModelRow, RecommendationTable, VerdictRow
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.evidence import is_default_data
@@ -260,7 +262,7 @@ class RecommendationEvaluator:
             return self.calibration
         if have_same_inputs(examples, self.prober.examples.split_in_half()[0]):
             return self.calibration.halves[0]
-        return self.prober.with_examples(examples).calibrate()
+        return calibrate(self.prober.with_examples(examples))
 
     def _compare_plain(
         self, examples: CalibrationData, known: ModelComparison | None = None
@@ -294,10 +296,10 @@ class RecommendationEvaluator:
         else:  # the model may be the caller's, and its layers may not be replaceable
             candidates = []
             for export, result in comparisons.items():
-                handler = prober.make_quantizing_handler(calibration, export.scheme, export.kept)
+                handler = calibration.make_quantizing_handler(export.scheme, export.kept)
                 outputs = prober.iter_outputs(batches, handler)
                 candidates.append(Candidate(export.scheme, outputs, result))
-            prober.compare_candidates(batches, candidates, references)
+            compare_candidates(prober, batches, candidates, references)
         if plain in comparisons:
             self._plain_results.append((examples, comparisons[plain]))
         return comparisons

@@ -10,6 +10,7 @@ from typing import Any, cast
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.results import Metric
 from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.analysis.calibration import CalibrationStats
 from mlscale.quant.analysis.inputs import (
     LARGEST_ROWS_SAMPLE_FRACTION,
     MAX_INPUT_SAMPLE_ROWS,
@@ -17,7 +18,7 @@ from mlscale.quant.analysis.inputs import (
     InputStatisticsPass,
 )
 from mlscale.quant.analysis.outputs import MAX_OUTPUT_SAMPLE_ROWS, OutputSqnrPass
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import (
     CoverageTable,
     LayerRow,

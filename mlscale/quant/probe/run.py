@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import replace
-from typing import NamedTuple
+from typing import Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.recorder import track_inputs
@@ -16,10 +15,10 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.model_error import ModelComparison
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.heatmaps import record_heatmaps
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
-from mlscale.quant.analysis.sensitivity import select_gradient_inputs
+from mlscale.quant.analysis.rows import LayerRow
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.dataset_reader import track_source
 from mlscale.quant.calibration.examples import CalibrationData
@@ -32,16 +31,9 @@ from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
-from mlscale.quant.probe.comparison import KnownOutputs
+from mlscale.quant.probe.caches import plan_caches
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
-from mlscale.quant.probe.ranking import (
-    Ranking,
-    needs_measured_ranking,
-    rank_by_gradients,
-    rank_by_measurement,
-    rank_by_sqnr,
-)
+from mlscale.quant.probe.passes import ProbePasses, count_steps, run_passes, select_schemes
 from mlscale.quant.probe.recommendation import RecommendationEvaluator
 from mlscale.quant.probe.results import (
     ProbeCoverageTable,
@@ -56,21 +48,12 @@ from mlscale.quant.probe.verdict import note_few_predictions
 from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
 from mlscale.quant.quantize.module_plan import ModulePlan
 from mlscale.quant.quantize.onnx.source.options import find_onnx_file
-from mlscale.quant.schemes.declarations import (
-    BITSANDBYTES,
-    DEFAULT_SCHEMES,
-    END_TO_END_SCHEMES,
-    FULL_SCHEMES,
-    PRIMARY_SCHEME,
-    SCHEMES,
-)
+from mlscale.quant.schemes.declarations import PRIMARY_SCHEME
 from mlscale.quant.streaming.offload import has_spare_memory
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 REFERENCE_CACHE_BYTES = 2**28
 """Memory that may be spent to run the unquantized model once instead of twice."""
-GRADIENT_BATCH_BYTES = 2**29
-"""Memory that may be spent to run the sequences of the backward pass in batches."""
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
@@ -190,40 +173,20 @@ def probe_model(
     if placement is not None:
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
     _check_layers_called(prober)
-    schemes, end_to_end_schemes = _select_schemes(config, prober)
-    steps.total = _count_steps(prober, len(end_to_end_schemes))
+    schemes, end_to_end_schemes = select_schemes(config, prober)
+    steps.total = count_steps(prober, len(end_to_end_schemes))
     weights = build_weight_tables(checkpoint, steps.report_status, prober.device)
     steps("analyzed the weights")
 
-    # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
-    caches = _plan_caches(prober, placement, cache_bytes)
+    caches = plan_caches(prober, placement, cache_bytes)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        calibration = prober.calibrate(
-            cache_bytes=caches.references, weight_bytes=caches.weights, by_halves=True
-        )
-        outputs, comparisons = prober.measure(
-            calibration, schemes=(*schemes, BITSANDBYTES.name), end_to_end=end_to_end_schemes
-        )
-    references = KnownOutputs(prober, calibration.cache.outputs if calibration.cache else ())
-    calibration = replace(calibration, cache=None)  # the backward pass reuses its memory
-
-    # Rank layers by predicted sensitivity, and measure it directly with --sweep.
-    probed = comparisons[PRIMARY_SCHEME]
-    with steps.track_blocks(prober.model, prober.wiring.blocks):
-        gradient_bytes = max(0, caches.gradients - references.num_bytes)
-        ranking, selector, held_out = _rank_and_split(
-            config, checkpoint, prober, calibration, probed, run, gradient_bytes
-        )
-        # An SQNR that selects the layers must leave out a second half that measures them.
-        if selector is not prober and (ranking is None or config.min_sqnr_db is not None):
-            outputs, _ = selector.measure(
-                calibration.halves[1], schemes=(*schemes, BITSANDBYTES.name), end_to_end=()
-            )
-    ranking = ranking or rank_by_sqnr(outputs)
+        passes = run_passes(config, run, checkpoint, prober, caches)
+    calibration, ranking = passes.calibration, passes.ranking
+    probed = passes.comparisons[PRIMARY_SCHEME]
     rows = build_layer_rows(
         prober,
         calibration,
-        outputs,
+        passes.outputs,
         ranking.scores,
         min_sqnr_db=config.min_sqnr_db,
         weights=weights["weights"],
@@ -233,100 +196,55 @@ def probe_model(
         additivity = run_sensitivity_sweep(prober, calibration, rows, run, config.sweep_sequences)
 
     # Select the layers to keep, and measure the result on examples that did not select them.
-    layout = Int8Layout(
-        prober,
-        is_exportable=_is_exportable(config, checkpoint),
-        module_plan=None if checkpoint.module is None else ModulePlan(prober),
-    )
+    layout = _make_layout(config, checkpoint, prober)
     advice, kept = write_quantization_advice(
-        selector, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
+        passes.selector, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
     )
     if layout.is_exportable:  # the layers of the export take the memory of the simulated ones
         calibration.weights.release()
     evaluator = RecommendationEvaluator(
-        prober, calibration, layout, probed, caches.weights, references, to_logits
+        prober, calibration, layout, probed, caches.weights, passes.references, to_logits
     )
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
+        recommendation = evaluator.evaluate(config, checkpoint, kept, passes.held_out)
 
-    # Record the input activations of the lowest-SQNR layers.
-    worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
-    heatmaps = prober.record_heatmaps([row["name"] for row in worst])
-
-    coverage = build_coverage_table(prober.coverage, rows, checkpoint.unused_matrices)
-    _note_unseen_layers(coverage, run)
-    note_few_predictions(config, examples, probed, run)
     tables = {
-        "layers": rows,
-        "model": [{"scheme": name, **comparison.row()} for name, comparison in comparisons.items()],
-        "outliers": build_outlier_rows(calibration.inputs),
-        "massive": calibration.residual.build_massive_rows(),
-        "residual": calibration.residual.build_maximum_rows(),
-        "sites": [{"name": name, **heatmap} for name, heatmap in heatmaps.items()],
+        **_build_measured_tables(prober, passes, rows),
         "advice": advice,
         "recommendation": recommendation,
-        "coverage": coverage,
+        "coverage": _measure_coverage(prober, checkpoint, rows, run),
         "additivity": additivity,
         **weights,
     }
+    note_few_predictions(config, examples, probed, run)
     return Result(
         study=run.study,
         metrics=compute_probe_metrics(tables, examples.num_examples)
         | compute_weight_metrics(prober.coverage, checkpoint.state, weights["weights"]),
         protocol=build_probe_protocol(
-            checkpoint, examples, selector, ranking=ranking.description, schemes=schemes
+            checkpoint, examples, passes.selector, ranking=ranking.description, schemes=schemes
         )
         | {"selects_by_sqnr": config.min_sqnr_db is not None}
-        | evaluator.format_commands(config, recommendation, held_out, run),
+        | evaluator.format_commands(config, recommendation, passes.held_out, run),
         tables=tables,
     )
 
 
-def _count_steps(prober: Prober, num_end_to_end_schemes: int) -> int:
-    num_batches = sum(map(len, prober.list_half_batches())) or prober.num_batches()
-    return (
-        (1 + num_end_to_end_schemes) * num_batches
-        + len(select_gradient_inputs(prober.examples))
-        + 2  # the weight statistics and the recommendation
-    )
-
-
-def _rank_and_split(
-    config: ProbeConfig,
-    checkpoint: Checkpoint,
-    prober: Prober,
-    calibration: CalibrationStats,
-    probed: ModelComparison,
-    run: Run,
-    batch_bytes: int,
-) -> tuple[Ranking | None, Prober, EvaluationData]:
-    """Return the ranking by output error, if there is one, and the result of `_split_examples`."""
-    examples = prober.examples
-    if needs_measured_ranking(probed):
-        split = _split_examples(config, checkpoint, prober, probed, len(examples.inputs))
-        return rank_by_measurement(split[0], calibration), *split
-    used = select_gradient_inputs(examples) if config.uses_budget else examples.inputs
-    selector, held_out = _split_examples(config, checkpoint, prober, probed, len(used))
-    ranking = rank_by_gradients(selector, calibration, run, config.seed, batch_bytes)
-    num_inputs = len(examples.inputs)
-    if ranking is None and len(used) < num_inputs:  # a ranking by SQNR uses all examples
-        selector, held_out = _split_examples(config, checkpoint, prober, probed, num_inputs)
-    return ranking, selector, held_out
-
-
-def _split_examples(
-    config: ProbeConfig,
-    checkpoint: Checkpoint,
-    prober: Prober,
-    probed: ModelComparison,
-    num_used: int,
-) -> tuple[Prober, EvaluationData]:
-    """Return a prober of the examples that may select the layers, and those that measure them."""
-    data = select_evaluation_data(config, checkpoint, prober.examples, num_used, probed)
-    first_half, _ = prober.examples.split_in_half()
-    if data.is_held_out or not first_half.inputs:
-        return prober, data
-    return prober.with_examples(first_half), data._replace(is_held_out=True)
+def _build_measured_tables(
+    prober: Prober, passes: ProbePasses, rows: list[LayerRow]
+) -> dict[str, Any]:
+    """Return the tables of the passes, with the input activations of the lowest-SQNR layers."""
+    num_examples = prober.examples.num_examples
+    worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, num_examples)
+    heatmaps = record_heatmaps(prober, [row["name"] for row in worst])
+    return {
+        "layers": rows,
+        "model": [{"scheme": name, **item.row()} for name, item in passes.comparisons.items()],
+        "outliers": build_outlier_rows(passes.calibration.inputs),
+        "massive": passes.calibration.residual.build_massive_rows(),
+        "residual": passes.calibration.residual.build_maximum_rows(),
+        "sites": [{"name": name, **heatmap} for name, heatmap in heatmaps.items()],
+    }
 
 
 def _make_prober(
@@ -355,24 +273,12 @@ def _make_prober(
     return prober, module.to_logits if module else None
 
 
-def _is_exportable(config: ProbeConfig, checkpoint: Checkpoint) -> bool:
-    """Return whether `quant quantize` accepts the model."""
+def _make_layout(config: ProbeConfig, checkpoint: Checkpoint, prober: Prober) -> Int8Layout:
+    """Describe the int8 export of the model, and whether `quant quantize` accepts it."""
     if checkpoint.module is not None:
-        return True
-    return not config.model_factory and not checkpoint.unknown_model_classes
-
-
-def _select_schemes(config: ProbeConfig, prober: Prober) -> tuple[list[str], list[str]]:
-    """Return the schemes that are measured per layer, and those that are measured end to end."""
-
-    def is_measurable(name: str) -> bool:
-        # The simulation of LLM.int8() finds the outliers of a linear layer again in each call.
-        is_dynamic = SCHEMES[name].keeps_outliers and not prober.wiring.num_conv_outputs
-        return not SCHEMES[name].calibration or is_dynamic or len(prober.examples.inputs) > 1
-
-    per_layer = FULL_SCHEMES if config.full else DEFAULT_SCHEMES
-    end_to_end = FULL_SCHEMES if config.full else END_TO_END_SCHEMES
-    return list(filter(is_measurable, per_layer)), list(filter(is_measurable, end_to_end))
+        return Int8Layout(prober, is_exportable=True, module_plan=ModulePlan(prober))
+    is_exportable = not config.model_factory and not checkpoint.unknown_model_classes
+    return Int8Layout(prober, is_exportable=is_exportable, module_plan=None)
 
 
 def _check_layers_called(prober: Prober) -> None:
@@ -384,27 +290,11 @@ def _check_layers_called(prober: Prober) -> None:
         )
 
 
-class _CacheSizes(NamedTuple):
-    """Bytes for the unquantized outputs, the int8 weights and the batches of the backward pass."""
-
-    references: int
-    weights: int
-    gradients: int
-
-
-def _plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) -> _CacheSizes:
-    """Divide the spare host memory. On another device, only `cache_bytes` is known to be free."""
-    if placement is None or placement.device != "cpu":
-        return _CacheSizes(cache_bytes, cache_bytes, GRADIENT_BATCH_BYTES if cache_bytes else 0)
-    # Each weight has plain codes and those of SmoothQuant for each half of the examples.
-    num_codes = 3 * sum(linear.weight.numel() for linear in prober.coverage.linears)
-    weight_bytes = placement.reserve_cache(num_codes)
-    # The sampled rows are freed before the backward pass.
-    shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)
-    return _CacheSizes(shared_bytes, weight_bytes, shared_bytes)
-
-
-def _note_unseen_layers(coverage: ProbeCoverageTable, run: Run) -> None:
+def _measure_coverage(
+    prober: Prober, checkpoint: Checkpoint, rows: list[LayerRow], run: Run
+) -> ProbeCoverageTable:
+    """Return the coverage table, and note the layers that were never called."""
+    coverage = build_coverage_table(prober.coverage, rows, checkpoint.unused_matrices)
     if unseen := coverage["unseen"]:
         unseen_fraction = coverage["unseen_weights"] / coverage["covered_weights"]
         run.note(
@@ -413,3 +303,4 @@ def _note_unseen_layers(coverage: ProbeCoverageTable, run: Run) -> None:
             f"{unseen[0]}, were never called on the calibration data and have no activation "
             "statistics"
         )
+    return coverage

@@ -17,6 +17,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.equivalence import preserves_layer_output
@@ -277,7 +278,7 @@ def calibrate_layers(
     prober: Prober, linears: Sequence[LinearRef], alpha: float, run: Run
 ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the per-channel activation maxima and the SmoothQuant scales, each by layer name."""
-    inputs = prober.calibrate().inputs.by_name
+    inputs = calibrate(prober).inputs.by_name
     layers = {linear.name: linear for linear in linears}
     maxima = {name: inputs[name].maxima_I for name in layers}
     # Experts have their own report

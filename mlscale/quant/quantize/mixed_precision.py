@@ -17,7 +17,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.gradients import estimate_sensitivity
 from mlscale.quant.analysis.intercept import MatmulCall
+from mlscale.quant.analysis.measurement import accumulate_error
 from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.analysis.output_error import ErrorAccumulator
 from mlscale.quant.analysis.outputs import simulate_uncalibrated
@@ -76,7 +78,7 @@ def allocate_bits(
     if budget is not None and budget >= max_bytes:
         raise _make_trivial_target_error(config, max_bytes)
     errors: dict[str, dict[str, float]] = {
-        scheme: prober.estimate_sensitivity(scheme=PROXY_SCHEMES[scheme])
+        scheme: estimate_sensitivity(prober, scheme=PROXY_SCHEMES[scheme])
         for scheme in (INT4_SCHEME, config.main_scheme)
     }
     candidates = list_candidates(layers, errors, groups)
@@ -199,4 +201,4 @@ def evaluate_fake_quantized(
         scheme = PROXY_SCHEMES[schemes[product.linear.name]]
         return product.shaped(simulate_uncalibrated(scheme, product.inputs, product.load_weight()))
 
-    prober.accumulate_error(comparison, batches, reference_outputs, fake_quantize)
+    accumulate_error(prober, comparison, batches, reference_outputs, fake_quantize)

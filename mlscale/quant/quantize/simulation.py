@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.streaming.files import load_unless_chunked
-from mlscale.quant.analysis.prober import CalibrationStats
+from mlscale.quant.analysis.calibration import CalibrationStats
 from mlscale.quant.quantize.layer_schemes import LayerSchemes
 from mlscale.quant.quantize.unfuse import restore_kept_experts, unfuse_experts
 from mlscale.quant.runtime.convert import (

@@ -19,6 +19,8 @@ from mlscale.core.resources.devices import choose_device, describe_device
 from mlscale.core.runs.reporter import Reporter, WarningNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.calibration import calibrate
+from mlscale.quant.analysis.measurement import compare_scheme
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.dataset_reader import track_source
 from mlscale.quant.loading.contents import locate_checkpoint
@@ -111,8 +113,8 @@ def _measure_model(
         )
         placement.memory.scratch_dir = scratch_dir
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
-        calibration = prober.calibrate()
-        error = prober.compare_outputs(calibration, PRIMARY_SCHEME).row()
+        calibration = calibrate(prober)
+        error = compare_scheme(prober, calibration, PRIMARY_SCHEME).row()
     inputs = calibration.inputs
     change = error["perplexity_change"]
     kl_low, kl_high = error["kl_ci95"] or (None, None)

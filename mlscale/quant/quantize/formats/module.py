@@ -14,6 +14,7 @@ from mlscale.core.config.fields import format_flag
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.measurement import accumulate_error
 from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 from mlscale.quant.custom.forward import inspect_module_output
@@ -130,7 +131,7 @@ class ModuleFormat(MlscaleFormat):
                 weight_only=[weight for weight in default.weight_only if weight.layers[0] in names],
             )
             with simulate_export(self.model, selected, None, max_bytes=sys.maxsize):
-                job.prober.accumulate_error(comparison, batches, references)
+                accumulate_error(job.prober, comparison, batches, references)
 
         return select_module_fallback(self, job, units, evaluate)
 

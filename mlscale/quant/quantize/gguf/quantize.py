@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.measurement import accumulate_error
 from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
@@ -150,7 +151,7 @@ class GgufQuantizer:
                 for weight, pieces in group_by_weight(types).items()
             }
             with use_weights(weights):
-                self._prober.accumulate_error(kl, batches, reference_outputs)
+                accumulate_error(self._prober, kl, batches, reference_outputs)
             self._run.reporter.note(
                 f"{frontier.sizes[index] / 1e6:,.1f} MB: KL divergence {kl.quantization_error:.2g}"
             )

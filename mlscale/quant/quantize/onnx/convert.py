@@ -1,35 +1,28 @@
-"""Choose a scheme for each layer of a float32 graph, and serialize the quantized graph."""
+"""Quantize a float32 graph, and serialize the result."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import onnx_ir as ir
 
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.quant.quantize.onnx.calibration import Calibrator
-from mlscale.quant.quantize.onnx.choice import choose_integer_layers
-from mlscale.quant.quantize.onnx.graph import FloatGraph, GraphLayer, get_constant, get_input
+from mlscale.quant.quantize.onnx.graph import FloatGraph, get_input
+from mlscale.quant.quantize.onnx.plan import find_float_reason, plan_layers
 from mlscale.quant.quantize.onnx.rewrite import GraphRewriter
 from mlscale.quant.quantize.onnx.session import SessionError, list_dequantized_weights
 from mlscale.quant.quantize.onnx.tokens.passes import TokenPasses, skip_unused_tokens
-from mlscale.quant.quantize.onnx.weight_only import is_embedding
 from mlscale.quant.quantize.rows import SchemeChoiceTable
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.schemes.declarations import W8, W8A8
-from mlscale.quant.schemes.weight_only import REASON_SMALL, LayerSize, select_unquantized
 
 if TYPE_CHECKING:
     from mlscale.quant.quantize.onnx.session import Feeds
 
 MAX_FILE_BYTES = 2**31 - 2**24
 """The limit of a Protocol Buffers message, minus room for the nodes."""
-REASON_KEPT = "kept"
-REASON_ROUTER = "MoE routers"
-REASON_NO_KERNEL = "no integer kernel"
-REASON_UNSUPPORTED = "unsupported operator"
 
 
 class QuantizedGraph(NamedTuple):
@@ -92,46 +85,26 @@ def quantize_graph(
         WorkFailed: The model's activations are not finite.
     """
     layers = graph.find_layers()
-    reasons = {layer: _find_float_reason(layer, kept, routers) for layer in layers}
-    allowed = [layer for layer in layers if not reasons[layer]]
-    supported = [layer for layer in allowed if _has_integer_kernel(layer, graph)]
+    exclusions = {layer: find_float_reason(layer, kept, routers) for layer in layers}
+    num_allowed = sum(not reason for reason in exclusions.values())
 
     def report(description: str) -> None:
-        on_progress(len(rewriter.records), len(allowed), description)
+        on_progress(len(rewriter.records), num_allowed, description)
 
     calibrator = Calibrator(graph.model, batches, report)
     rewriter = GraphRewriter(graph, layers, calibrator, lambda layer: report(layer.names[0]))
-    choice = None
-    integer: list[GraphLayer] = []
-    if scheme is None:
-        choice = choose_integer_layers(
-            graph, supported, calibrator, rewriter, logits, has_own_data=has_own_data
-        )
-        integer = choice.integer
-    elif scheme == W8A8.name:
-        if not batches and any(layer.op_type == "Conv" for layer in supported):
-            raise UserError(
-                f"--scheme {scheme} needs examples to calibrate the scales of the convolutions",
-                "pass examples with --images or --inputs, or remove --scheme",
-            )
-        integer = supported
-        rewriter.round_for_integers(integer)
-
-    others = [layer for layer in allowed if layer not in integer and not is_embedding(layer)]
-    if scheme == W8A8.name:
-        reasons |= dict.fromkeys(others, REASON_NO_KERNEL)
-    else:
-        sizes = {layer: _describe_size(layer) for layer in others}
-        num_weights = sum(math.prod(layer.shape) for layer in allowed)
-        reasons |= dict.fromkeys(select_unquantized(sizes, num_weights), REASON_SMALL)
-    quantized = [layer for layer in layers if not reasons[layer]]
-    if not quantized:
-        raise UserError(
-            "no layer is left to quantize",
-            "exclude fewer layers with --keep" if kept else "use the float32 model",
-        )
+    plan = plan_layers(
+        graph,
+        exclusions,
+        calibrator,
+        rewriter,
+        scheme=scheme,
+        logits=logits,
+        has_own_data=has_own_data,
+    )
+    quantized, integer = plan.quantized, plan.integer
     weight_only = [layer for layer in quantized if layer not in integer]
-    rewriter.round_weights(weight_only, calibrated=supported)
+    rewriter.round_weights(weight_only, calibrated=plan.supported)
 
     def isolate(name: str, part: FloatGraph) -> ir.Model:
         return rewriter.write(
@@ -153,8 +126,8 @@ def quantize_graph(
             for layer in quantized
         },
         isolate=isolate,
-        choice=choice.describe(others) if choice else None,
-        float_layers=_group_float_layers(reasons, graph.used_layers),
+        choice=plan.choice,
+        float_layers=plan.float_layers,
         unfused=[name for codes, name in layer_names.items() if codes in dequantized],
         num_weight_bytes=num_bytes,
         has_static_scales=any(layer.op_type == "Conv" for layer in integer),
@@ -181,19 +154,6 @@ def _serialize(model: ir.Model) -> tuple[bytes, int, set[str]]:
         ) from None
 
 
-def _group_float_layers(
-    reasons: Mapping[GraphLayer, str], used_layers: Sequence[str]
-) -> dict[str, list[str]]:
-    """Return the names of the layers with float32 weights, by the reason."""
-    found = {name for layer in reasons for name in layer.names}
-    pairs = [(reason, name) for layer, reason in reasons.items() if reason for name in layer.names]
-    pairs += [(REASON_UNSUPPORTED, name) for name in used_layers if name not in found]
-    groups: dict[str, list[str]] = {}
-    for reason, name in dict.fromkeys(pairs):
-        groups.setdefault(reason, []).append(name)
-    return groups
-
-
 def prevent_layer_norm_fusion(graph: ir.Graph) -> None:
     """Write each addition before a layer norm as the equivalent `Sum`.
 
@@ -204,33 +164,3 @@ def prevent_layer_norm_fusion(graph: ir.Graph) -> None:
         producer = get_input(node, 0).producer() if node.op_type == "LayerNormalization" else None
         if producer is not None and producer.op_type == "Add":
             producer.op_type = "Sum"
-
-
-def _find_float_reason(layer: GraphLayer, kept: Collection[str], routers: Collection[str]) -> str:
-    """Return why a layer stays in floating point under every scheme, or ""."""
-    if any(name in kept for name in layer.names):
-        return REASON_KEPT
-    return REASON_ROUTER if any(name in routers for name in layer.names) else ""
-
-
-def _describe_size(layer: GraphLayer) -> LayerSize:
-    is_grouped = layer.nodes[0].attributes.get_int("group", 1) > 1
-    return LayerSize(math.prod(layer.shape), is_depthwise=is_grouped and layer.shape[1] == 1)
-
-
-def _has_integer_kernel(layer: GraphLayer, graph: FloatGraph) -> bool:
-    def is_supported(node: ir.Node) -> bool:
-        if node.graph is not graph.model.graph:  # in the body of a loop or a condition
-            return False
-        if node.op_type == "MatMul":
-            return (
-                len(layer.shape) == 2
-                and node.inputs[1] is layer.weight
-                and get_constant(node.inputs[0]) is None
-            )
-        # An integer convolution needs a constant bias.
-        return node.op_type == "Conv" and all(
-            value is None or value.is_initializer() for value in node.inputs[2:]
-        )
-
-    return all(map(is_supported, layer.nodes))

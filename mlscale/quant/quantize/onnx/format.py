@@ -210,7 +210,7 @@ class OnnxFormat(ExportFormat):
         return self._summarize(examples)
 
     def _summarize(self, examples: CalibrationData | None) -> QuantizationSummary:
-        from mlscale.quant.quantize.onnx.convert import REASON_KEPT
+        from mlscale.quant.quantize.onnx.plan import REASON_KEPT
         from mlscale.quant.quantize.onnx.session import Session
 
         quantized = self._quantized

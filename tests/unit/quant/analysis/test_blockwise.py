@@ -12,6 +12,8 @@ from mlscale.core.streaming.read_cache import cache_reads
 from mlscale.core.streaming.sources import MemorySource
 from mlscale.core.streaming.tensor import materialize, to_lazy
 from mlscale.quant.analysis.block_replay import find_replayable_stacks
+from mlscale.quant.analysis.calibration import calibrate
+from mlscale.quant.analysis.measurement import measure_schemes
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.quantize.evaluation import ReferenceOutputs
@@ -58,8 +60,10 @@ def compute_hessians(prober):
 
 
 def probe(prober):
-    calibration = prober.calibrate()
-    outputs, comparisons = prober.measure(calibration, schemes=["w8a8"], end_to_end=["w8a8"])
+    calibration = calibrate(prober)
+    outputs, comparisons = measure_schemes(
+        prober, calibration, schemes=["w8a8"], end_to_end=["w8a8"]
+    )
     inputs = {name: (x.num_rows, x.row()) for name, x in calibration.inputs.by_name.items()}
     residual = calibration.residual.build_maximum_rows()
     return inputs, residual, outputs.by_name, comparisons["w8a8"].row()

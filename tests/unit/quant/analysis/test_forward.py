@@ -27,7 +27,10 @@ from transformers import (
 
 from mlscale.core.data.source import DataSource
 from mlscale.core.training.logit_transform import LogitTransform
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.analysis.forward import ForwardOutput, find_lm_head
+from mlscale.quant.analysis.gradients import estimate_sensitivity
+from mlscale.quant.analysis.measurement import measure_schemes
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 
@@ -141,14 +144,14 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
         values = prober.forward({key: tensor[None] for key, tensor in inputs.items()}).values
     assert values.shape[-1] == OUTPUT_WIDTHS[name]
     assert prober.coverage.covered_weights > prober.coverage.unsupported_weights
-    calibration = prober.calibrate()
-    outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w8a8",))
+    calibration = calibrate(prober)
+    outputs, whole = measure_schemes(prober, calibration, schemes=("w8a8",), end_to_end=("w8a8",))
     row = whole["w8a8"].row()
     assert row[measure] is not None
     assert row["quantization_error"] > 0
     measured = [stats.db()["w8a8"] for stats in outputs.by_name.values() if stats.noise]
     assert len(measured) > 0.5 * len(prober.linears)
-    predicted = prober.estimate_sensitivity()
+    predicted = estimate_sensitivity(prober)
     assert any(value > 0 for value in predicted.values())
 
 

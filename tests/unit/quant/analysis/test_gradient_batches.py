@@ -6,6 +6,7 @@ import pytest
 import torch
 from transformers import DebertaV2Config, DebertaV2Model
 
+from mlscale.quant.analysis.gradients import estimate_sensitivity
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_gradient_inputs
 from mlscale.quant.metrics import tiled_logits
@@ -19,7 +20,7 @@ def predict_in_batches(prober, batch_bytes):
     with prober.model.get_input_embeddings().register_forward_pre_hook(
         lambda _, args: sizes.append(len(args[0]))
     ):
-        return prober.estimate_sensitivity(scheme=SCHEME, batch_bytes=batch_bytes), sizes
+        return estimate_sensitivity(prober, scheme=SCHEME, batch_bytes=batch_bytes), sizes
 
 
 def predict_with_autograd(prober):

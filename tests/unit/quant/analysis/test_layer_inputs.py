@@ -15,6 +15,7 @@ from mlscale.core.streaming.files import ScratchFile
 from mlscale.quant import probe_model
 from mlscale.quant.analysis import layer_inputs
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.gradients import estimate_sensitivity
 from mlscale.quant.analysis.heatmaps import pool_activation_heatmap
 from mlscale.quant.analysis.layer_inputs import ConvPatches
 from mlscale.quant.analysis.prober import Prober
@@ -131,10 +132,10 @@ def test_backward_pass_offloads_feature_maps_only_without_spare_memory(
         return offload(file, tensor)
 
     monkeypatch.setattr(ScratchFile, "offload", record)
-    expected = make_cnn_prober()[0].estimate_sensitivity()
+    expected = estimate_sensitivity(make_cnn_prober()[0])
     assert not offloaded
 
-    scores = make_cnn_prober(SpareMemory(activation_bytes=10_000))[0].estimate_sensitivity()
+    scores = estimate_sensitivity(make_cnn_prober(SpareMemory(activation_bytes=10_000))[0])
 
     assert (2, 8, 22, 22) in offloaded
     assert scores == pytest.approx(expected, rel=1e-5)

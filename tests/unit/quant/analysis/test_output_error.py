@@ -15,7 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.statistics.comparison import spearman_correlation
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.analysis.forward import ForwardOutput, make_forward
+from mlscale.quant.analysis.gradients import estimate_sensitivity
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES
@@ -275,8 +277,8 @@ def test_predicted_sensitivity_correlates_with_measured_error(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(6, 32))
-    calibration = prober.calibrate()
-    score = prober.estimate_sensitivity()
+    calibration = calibrate(prober)
+    score = estimate_sensitivity(prober)
     unseen = make_sequences(12, 32).split(6)[1]
     ids_BN = torch.stack(unseen.ids)
     measured = {}

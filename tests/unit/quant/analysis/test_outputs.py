@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from mlscale.quant.analysis.calibration import CalibrationStats, calibrate
 from mlscale.quant.analysis.inputs import InputStatistics
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.outputs import (
@@ -21,7 +22,7 @@ from mlscale.quant.analysis.outputs import (
     QuantizingHandler,
     iter_quantized_outputs,
 )
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime import kernels
@@ -86,7 +87,7 @@ def test_smoothing_scales_are_shared_by_layers_after_one_norm(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     scales = calibration.scales
     names = [f"model.layers.1.self_attn.{part}_proj" for part in "qkv"]
     for name in names[1:]:
@@ -144,12 +145,12 @@ def calibrated(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> tuple[Prober, CalibrationStats, Tensor]:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
-    return prober, prober.calibrate(), torch.stack(prober.examples.ids)
+    return prober, calibrate(prober), torch.stack(prober.examples.ids)
 
 
 def run_quantized(probed: Any, scheme: str, kept: Any = ()) -> Tensor:
     prober, calibration, ids_BN = probed
-    handler = prober.make_quantizing_handler(calibration, scheme, kept)
+    handler = calibration.make_quantizing_handler(scheme, kept)
     with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         values: Tensor = prober.forward({"input_ids": ids_BN}).values
     return values
@@ -209,7 +210,7 @@ def test_quantizing_handler_gives_small_error_for_every_scheme(
 @pytest.mark.parametrize("scheme", ["w8", "w8a8"])
 def test_quantizing_handler_accepts_empty_input(calibrated: Any, scheme: str) -> None:
     prober, calibration, _ = calibrated
-    handler = prober.make_quantizing_handler(calibration, scheme)
+    handler = calibration.make_quantizing_handler(scheme)
     layer = prober.model.model.layers[0].mlp.up_proj
     with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         assert layer(torch.empty(0, 32)).shape == (0, 48)

@@ -23,8 +23,15 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.analysis.heatmaps import pool_activation_heatmap
+from mlscale.quant.analysis.gradients import estimate_sensitivity
+from mlscale.quant.analysis.heatmaps import pool_activation_heatmap, record_heatmaps
+from mlscale.quant.analysis.measurement import (
+    compare_scheme,
+    measure_quantization_error,
+    measure_schemes,
+)
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.probe.results import build_layer_rows, rank_layers
@@ -76,22 +83,22 @@ def test_prober_locates_injected_outliers_that_break_only_w8a8(
         if parameter.dim() > 1:
             parameter.data.mul_(0.5)
     before = Prober(model, sequences)
-    baseline_error = before.quantization_error(before.calibrate())
+    baseline_error = measure_quantization_error(before, calibrate(before))
     reference = compute_logits(model, sequences)
     inject_outliers(model, fed, 100.0)
     torch.testing.assert_close(compute_logits(model, sequences), reference, rtol=1e-3, atol=1e-4)
 
     prober = Prober(model, sequences)
-    calibration = prober.calibrate()
-    outputs, whole = prober.measure(
-        calibration, schemes=END_TO_END_SCHEMES, end_to_end=END_TO_END_SCHEMES
+    calibration = calibrate(prober)
+    outputs, whole = measure_schemes(
+        prober, calibration, schemes=END_TO_END_SCHEMES, end_to_end=END_TO_END_SCHEMES
     )
     assert whole["w8a8"].quantization_error > 20 * baseline_error
     assert whole["llm-int8"].quantization_error < 2 * baseline_error
     assert whole["smoothquant"].quantization_error < 2 * baseline_error
 
     injected = {matrix for matrices in fed.values() for matrix in matrices}
-    scores = prober.estimate_sensitivity()
+    scores = estimate_sensitivity(prober)
     assert set(rank_layers(scores)[: len(injected)]) == injected
     rows = build_layer_rows(prober, calibration, outputs, scores, min_sqnr_db=25.0)
     assert {row["name"] for row in rows if row["remedy"] != "none"} == injected
@@ -111,8 +118,10 @@ def test_prober_results_are_independent_of_batch_size(
     measurements = []
     for batch_tokens in (32, 128):
         prober = Prober(model, sequences, batch_tokens=batch_tokens)
-        calibration = prober.calibrate()
-        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w8a8",))
+        calibration = calibrate(prober)
+        outputs, whole = measure_schemes(
+            prober, calibration, schemes=("w8a8",), end_to_end=("w8a8",)
+        )
         ratios = {name: stats.db()["w8a8"] for name, stats in outputs.by_name.items()}
         crests = {n: stats.row()["crest"] for n, stats in calibration.inputs.by_name.items()}
         measurements.append((ratios, crests, {"kl": whole["w8a8"].quantization_error}))
@@ -126,13 +135,13 @@ def test_cached_and_tiled_results_equal_those_of_separate_passes(
     prober = Prober(make_model("llama"), make_sequences(4, 48), batch_tokens=144)
     schemes, tables = ("w4-group", "w8a8", "smoothquant", "llm-int8"), []
     for cache_bytes in (0, 1000, 2**28):
-        calibration = prober.calibrate(cache_bytes=cache_bytes)
+        calibration = calibrate(prober, cache_bytes=cache_bytes)
         assert (calibration.cache is not None) == (cache_bytes == 2**28)
-        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=schemes)
+        outputs, whole = measure_schemes(prober, calibration, schemes=("w8a8",), end_to_end=schemes)
         tables.append((outputs.by_name, *(whole[name].row() for name in schemes)))
     assert tables[0] == tables[1] == tables[2]
     monkeypatch.setattr("mlscale.quant.analysis.output_error.can_tile_logits", lambda head: False)
-    expected = prober.compare_outputs(calibration, "w4-group").row()
+    expected = compare_scheme(prober, calibration, "w4-group").row()
     for name in ("kl", "top1", "perplexity", "unquantized_perplexity"):
         assert tables[0][1][name] == pytest.approx(expected[name], rel=1e-3)
 
@@ -143,8 +152,8 @@ def test_prober_reports_progress_per_batch(
     reported: list[str] = []
     sequences = make_sequences(4, 32)
     prober = Prober(make_model("llama"), sequences, batch_tokens=64, on_progress=reported.append)
-    prober.measure(prober.calibrate(), schemes=("w8",), end_to_end=("w8a8",))
-    prober.estimate_sensitivity()
+    measure_schemes(prober, calibrate(prober), schemes=("w8",), end_to_end=("w8a8",))
+    estimate_sensitivity(prober)
     assert prober.num_batches() == 2
     assert len(reported) == 2 + 2 + 4
 
@@ -154,7 +163,7 @@ def test_prober_records_input_heatmap_of_selected_layer(
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 32))
     name = "model.layers.0.mlp.down_proj"
-    maps = prober.record_heatmaps([name])
+    maps = record_heatmaps(prober, [name])
     assert list(maps) == [name]
     assert torch.tensor(maps[name]["values"]).shape == (32, 48)
 
@@ -165,7 +174,7 @@ def test_calibrate_fails_on_non_finite_activations(
     model: Any = make_model("llama")
     model.model.layers[1].mlp.up_proj.weight.data *= 1e38
     with pytest.raises(WorkFailed, match=r"layers\.1\.mlp\.down_proj is NaN or infinite"):
-        Prober(model, make_sequences(2, 16)).calibrate()
+        calibrate(Prober(model, make_sequences(2, 16)))
 
 
 def test_prober_rejects_model_without_token_input(make_sequences: MakeSequences) -> None:

@@ -11,6 +11,9 @@ from torch import Tensor, nn
 from mlscale.core.config.base import SeededConfig
 from mlscale.core.runs.run import Run
 from mlscale.core.statistics.comparison import spearman_correlation
+from mlscale.quant.analysis.calibration import calibrate
+from mlscale.quant.analysis.gradients import estimate_sensitivity
+from mlscale.quant.analysis.measurement import measure_quantization_error
 from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sweep import SweepRunner, run_sensitivity_sweep
@@ -34,14 +37,14 @@ def test_sweep_error_equals_full_forward_pass(
     make_model: MakeModel, make_sequences: MakeSequences, name: str, reuses: bool
 ) -> None:
     prober = Prober(make_model(name), make_sequences(2, 16))
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     (batch,) = prober.examples.batches(1000)
     runner = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
     assert runner.replays_blocks == reuses
-    handler = prober.make_quantizing_handler(calibration, "w8a8")
+    handler = calibration.make_quantizing_handler("w8a8")
     for linear in list(prober.linears)[::3]:
         kept = set(prober.linears) - {linear}
-        expected = prober.quantization_error(calibration, kept=kept)
+        expected = measure_quantization_error(prober, calibration, kept=kept)
         assert measure_layer_error(runner, prober, linear, handler) == pytest.approx(
             expected, abs=1e-7
         )
@@ -51,7 +54,7 @@ def test_sweep_skips_blocks_before_quantized_layer(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     (batch,) = prober.examples.batches(1000)
     runner = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
     runs: list[str] = []
@@ -62,7 +65,7 @@ def test_sweep_skips_blocks_before_quantized_layer(
         runner,
         prober,
         "model.layers.2.mlp.up_proj",
-        prober.make_quantizing_handler(calibration, "w8a8"),
+        calibration.make_quantizing_handler("w8a8"),
     )
     assert runs == ["model.layers.2"]
     assert "forward" not in vars(prober.model.get_submodule("model.layers.0"))
@@ -90,7 +93,7 @@ def test_sweep_does_not_replay_out_of_order_blocks(make_sequences: MakeSequences
 
 
 def make_layer_rows(prober: Prober) -> list[dict[str, Any]]:
-    scores = prober.estimate_sensitivity()
+    scores = estimate_sensitivity(prober)
     return [
         {"name": name, "kl": None, "rank_score": scores[name], "calls": 1}
         for name in prober.linears
@@ -101,7 +104,7 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
     make_model: MakeModel, make_sequences: MakeSequences, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prober = Prober(make_model("gpt2"), make_sequences(3, 16))
-    calibration = prober.calibrate()
+    calibration = calibrate(prober)
     rows, run = make_layer_rows(prober), Run("quant.probe", SeededConfig())
     additivity = run_sensitivity_sweep(prober, calibration, rows, run, 2)
     assert additivity["sequences"] == 2
@@ -110,7 +113,9 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
         [row["rank_score"] for row in rows], [row["kl"] for row in rows]
     )
     part = Prober(prober.model, prober.examples.split(2)[0])
-    assert additivity["together"] == pytest.approx(part.quantization_error(calibration), abs=1e-7)
+    assert additivity["together"] == pytest.approx(
+        measure_quantization_error(part, calibration), abs=1e-7
+    )
     assert [record["linear"] for record in run.records] == list(prober.linears)
 
     again, measured = Run("quant.probe", SeededConfig()), []

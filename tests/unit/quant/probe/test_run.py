@@ -29,7 +29,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
-from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
@@ -241,7 +240,7 @@ def test_probe_ranks_by_sqnr_without_gradients(
     def fail(*args: Any, **options: int) -> None:
         raise RuntimeError("one of its operations has no derivative")
 
-    monkeypatch.setattr(Prober, "backpropagate", fail)
+    monkeypatch.setattr("mlscale.quant.probe.ranking.backpropagate_errors", fail)
     result, run = run_probe(save_model("llama"))
     by_rank = sorted(result.tables["layers"], key=lambda row: row["rank"])
     ratios = [row["sqnr_db"]["w8a8"] for row in by_rank]

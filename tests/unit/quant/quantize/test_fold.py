@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from mlscale.quant.analysis.calibration import calibrate
 from mlscale.quant.quantize import fold
 from mlscale.quant.quantize.transforms import ReferenceOutput
 
@@ -37,7 +38,7 @@ def fold_and_compare(prober: Prober, keep: str = "nothing") -> dict[str, str]:
     with torch.no_grad():
         expected = model(IDS).logits
     reference = ReferenceOutput(prober)
-    plan = fold.plan_norm_folds(prober, chosen, prober.calibrate().scales, reference)
+    plan = fold.plan_norm_folds(prober, chosen, calibrate(prober).scales, reference)
     assert all(torch.equal(tensor, state[name]) for name, tensor in model.state_dict().items())
     fold.apply_norm_folds(plan.folds, reference)
     with torch.no_grad():

@@ -21,7 +21,7 @@ import mlscale
 from mlscale.cli.main import run_command
 from mlscale.core.trees import list_tensors
 from mlscale.quant import load_quantized
-from mlscale.quant.probe import run as probe_run
+from mlscale.quant.probe import passes
 from mlscale.quant.quantize import run as quantize_run
 
 NET = """
@@ -115,14 +115,14 @@ def test_batches_of_a_factory_come_from_all_over_its_data(seen, factory):
 def test_command_of_the_probe_evaluates_the_probes_examples(seen, monkeypatch):
     save_vit(["a", "b", "c"])
     write_images("val", ["a", "b"], 10)
-    select = probe_run.select_evaluation_data
+    select = passes.select_evaluation_data
 
     def record(*args):
         data = select(*args)
         seen["probe"] = [data.examples.inputs[index] for index in data.indices]
         return data
 
-    monkeypatch.setattr(probe_run, "select_evaluation_data", record)
+    monkeypatch.setattr(passes, "select_evaluation_data", record)
     probe = mlscale.run("quant.probe", ckpt="model", images="val", out="probe", quiet=True)
     assert run_command([*shlex.split(probe.protocol["quantize_command"])[1:], "--out", "run"]) == 0
     kl = json.loads(Path("run/result.json").read_text())["metrics"]["kl"]

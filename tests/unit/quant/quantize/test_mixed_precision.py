@@ -118,7 +118,7 @@ def test_unreachable_target_error_suggests_nearest_value(run_quantize: RunQuanti
 
 @pytest.mark.parametrize(("name", "value"), [("target_mb", 1e3), ("target_bpw", 40.0)])
 def test_target_above_16_bits_is_rejected_before_the_search(name, value, run_quantize, monkeypatch):
-    monkeypatch.delattr("mlscale.quant.analysis.prober.Prober.estimate_sensitivity")
+    monkeypatch.delattr("mlscale.quant.quantize.mixed_precision.estimate_sensitivity")
     with pytest.raises(UserError, match="met with every layer in 16 bits") as caught:
         run_quantize("llama", **{name: value})
     assert caught.value.hint == f"use a smaller --{name.replace('_', '-')}"
