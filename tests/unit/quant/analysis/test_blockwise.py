@@ -89,15 +89,44 @@ def test_blockwise_probe_equals_probe_in_memory(family):
     assert probe(streamed) == probe(make_prober(family, 2))
 
 
-@pytest.mark.parametrize("work", [compute_hessians, probe])
-def test_weight_reads_do_not_grow_with_batches_if_one_block_fits(work, monkeypatch):
-    reads, read = Counter(), MemorySource.read
+@pytest.fixture
+def reads(monkeypatch):
+    """The number of values read from each streamed weight."""
+    counts, read = Counter(), MemorySource.read
 
     def count_read(source, start, stop, device):
-        reads[source] += stop - start
+        counts[source] += stop - start
         return read(source, start, stop, device)
 
     monkeypatch.setattr(MemorySource, "read", count_read)
+    return counts
+
+
+@pytest.mark.parametrize("scheme", [None, "w8a8", "smoothquant"])
+def test_pass_reads_each_block_once(scheme, reads):
+    prober = make_prober("llama", 4, SpareMemory(weight_bytes=2 * LLAMA_BLOCK_BYTES))
+    handler = scheme and calibrate(prober).make_quantizing_handler(scheme)
+    assert prober.replayable_stacks
+    reads.clear()
+    assert len(list(prober.iter_outputs(prober.list_batches(), handler))) == 4
+    assert count_block_reads(prober, reads) == {1}
+
+
+def test_hessians_and_block_outputs_take_one_read_each(reads):
+    prober = make_prober("llama", 4, SpareMemory(weight_bytes=2 * LLAMA_BLOCK_BYTES))
+    assert prober.replayable_stacks
+    reads.clear()
+    compute_hessians(prober)
+    assert max(count_block_reads(prober, reads)) == 2
+
+
+def count_block_reads(prober, reads):
+    weights = [x.weight for x in prober.model.model.layers.modules() if isinstance(x, nn.Linear)]
+    return {reads[weight.lazy_storage.source] / weight.numel() for weight in weights}
+
+
+@pytest.mark.parametrize("work", [compute_hessians, probe])
+def test_weight_reads_do_not_grow_with_batches_if_one_block_fits(work, reads):
     totals = []
     for num_batches in (2, 4):
         prober = make_prober("llama", num_batches, SpareMemory(weight_bytes=2 * LLAMA_BLOCK_BYTES))
