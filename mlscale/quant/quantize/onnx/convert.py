@@ -64,7 +64,7 @@ def quantize_graph(
     kept: Collection[str] = (),
     routers: Collection[str] = (),
     num_read_positions: int | None = None,
-    on_progress: Callable[[int, int, str], None] = lambda done, total, description: None,
+    on_progress: Callable[[int, int | None, str], None] = lambda done, total, text: None,
 ) -> QuantizedGraph:
     """Quantize a copy of a graph.
 
@@ -89,7 +89,9 @@ def quantize_graph(
     num_allowed = sum(not reason for reason in exclusions.values())
 
     def report(description: str) -> None:
-        on_progress(len(rewriter.records), num_allowed, description)
+        # The calibration before the first layer serves many, and would inflate the remaining time.
+        num_done = len(rewriter.records)
+        on_progress(num_done, num_allowed if num_done else None, description)
 
     calibrator = Calibrator(graph.model, batches, report)
     rewriter = GraphRewriter(graph, layers, calibrator, lambda layer: report(layer.names[0]))

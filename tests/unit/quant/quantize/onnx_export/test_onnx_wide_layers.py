@@ -64,3 +64,12 @@ def test_moments_factor_the_squares_on_the_diagonal(is_centered, monkeypatch):
     actual_IS = moments.factor(1, 0, is_centered=is_centered)
     torch.testing.assert_close(actual_IS[:4], expected_II[:4, :4])
     torch.testing.assert_close(actual_IS[4:, :2], expected_II[4:, 4:])
+
+
+def test_progress_has_no_total_until_a_layer_is_rounded():
+    model = make_model(NETWORK, {"kernel": (50, 20, 3, 3), "w": (800, 32)})
+    graph, _ = normalize_graph(ir.from_proto(model))
+    steps = []
+    batches = [{"x": torch.randn(4, 40, 6, 6)}]
+    quantize_graph(graph, batches, scheme="w8", on_progress=lambda *step: steps.append(step[:2]))
+    assert list(dict.fromkeys(steps)) == [(0, None), (1, 2), (2, 2)]
