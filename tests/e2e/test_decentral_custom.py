@@ -98,7 +98,7 @@ def test_torchrun_failure_keeps_a_checkpoint_within_the_epoch(tmp_path: Path) ->
     launch += ["--task", config.task, "--config", "often.json", "--out", "run"]
     failed = run_python(*launch, cwd=tmp_path)
     assert "the checkpoint of step 11 in epoch 2 is kept" in failed.stderr, failed.stderr
-    records, weights = train(config, tmp_path / "run")
+    records, weights = train(replace(config, engine="processes"), tmp_path / "run")
     simulated = train(replace(config, engine="simulate"), tmp_path / "simulate")
     torch.testing.assert_close(weights, simulated[1])
     for key in ("train_loss", "test_loss", "local_test_loss", "mae"):

@@ -15,6 +15,7 @@ ATARI = (
     "atari train --game breakout --learner parallel --network small --num-envs 2 --dtype float32"
     " --config rollout.json"
 )
+AUTO_LORA = LORA.replace("--dtype float32", "")
 STUDY = (
     "batch study --model ./gpt2 --data text.txt --seq-len 8 --max-train-samples 16 --epochs 1"
     " --fixed-batch-sizes 4 --controllers fixed --micro-batch-size 2 --lrs 0.01 --workers 1"
@@ -101,7 +102,7 @@ def test_atari_train_uses_the_gpu_unless_the_run_has_another_device(run_on_one_g
 @pytest.mark.nightly
 def test_model_trains_in_bfloat16_and_a_stored_run_keeps_its_dtype(run_on_one_gpu, tmp_path):
     write_language_model(tmp_path)
-    train = f"batch train {LORA.replace('--lora-rank 2', '')} --micro-batch-size 2 --epochs 1"
+    train = f"batch train {AUTO_LORA.replace('--lora-rank 2', '')} --micro-batch-size 2 --epochs 1"
     outcomes = run_on_one_gpu(
         f"BF16 {train} --out new",
         f"{train} --out new",
@@ -119,7 +120,7 @@ def test_model_that_does_not_fit_on_the_gpu_is_loaded_again_in_float32(run_on_on
     write_language_model(tmp_path)
     outcomes = run_on_one_gpu(
         *(
-            f"BF16 {memory} decentral train {LORA} --gpus 2 --epochs 1 --out run{memory}"
+            f"BF16 {memory} decentral train {AUTO_LORA} --gpus 2 --epochs 1 --out run{memory}"
             for memory in ("", "FULL")
         )
     )
