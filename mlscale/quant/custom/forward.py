@@ -48,6 +48,8 @@ OUTPUT_METRIC_DESCRIPTIONS = {
 CLASSIFIER_NAMES = ("classifier", "lm_head")
 HEAD_NAMES = ("fc", "head", "heads")
 """The last modules of torchvision's and timm's classifiers, and of many regressors."""
+LOGIT_LIBRARIES = ("torchvision", "timm")
+"""Their models end without a sigmoid or softmax, even if early in training all logits are small."""
 AUXILIARY_OUTPUT = re.compile(r"(?:^|[._])loss$|^present[._]|^past_key_values")
 """A training loss and the key-value cache of Transformers and Optimum, which are no predictions."""
 
@@ -193,7 +195,8 @@ def _choose_readings(
     names = [key for key in logits if outputs[key].shape[-1] > 1 and key != reader.boxes]
     may_be_logits = requested == "auto" and output == "features" and width > 1 and main in floats
     names += [main] if output == "logits" or may_be_logits else []
-    encodings = {key: find_encoding(samples, key) for key in names}
+    returns_logits = type(samples.model).__module__.partition(".")[0] in LOGIT_LIBRARIES
+    encodings = {key: "logits" if returns_logits else find_encoding(samples, key) for key in names}
     kind = OUTPUT_KINDS[output] if main in floats else "labels"
     reader = replace(reader, kind=kind, encodings=encodings)
     if note := _describe_reading(reader, output, requested, type(samples.model).__name__):

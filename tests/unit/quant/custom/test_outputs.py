@@ -92,6 +92,14 @@ def test_comparison_tells_probabilities_from_logits(width, is_probability):
     assert compare(*outputs, "logits", batch_size=1)["top1"] == pytest.approx(same.mean())
 
 
+@pytest.mark.parametrize("library", ["torchvision.models.resnet", "timm.models.resnet"])
+def test_small_logits_of_a_vision_library_are_not_probabilities(library, monkeypatch):
+    monkeypatch.setattr(Replay, "__module__", library)
+    p, q = np.random.default_rng(0).random((2, 200, 5))
+    same = p.argmax(1) == q.argmax(1)
+    assert compare({"y": p}, {"y": q}, "logits")["top1"] == pytest.approx(same.mean())
+
+
 @pytest.mark.parametrize("convention", ["last", "first", "sigmoid", "probabilities"])
 def test_agreement_of_a_detector_counts_objects(convention):
     def detect(classes):
