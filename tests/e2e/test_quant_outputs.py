@@ -144,7 +144,9 @@ def assert_matches_numpy(result, expected):
             ((1 - row.get("top1", 1)) / 0.02) ** 2,
         )
 
-    assert f"worst output is {max(expected, key=measure_multiple_of_limit)}:" in result["answer"]
+    # Outputs tie if as many of their predictions change.
+    (named,) = (name for name in expected if f"worst output is {name}:" in result["answer"])
+    assert measure_multiple_of_limit(named) == max(map(measure_multiple_of_limit, expected))
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, *map(nightly, range(3, 20))])
