@@ -20,7 +20,6 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.loading.gguf_defaults import POOLING_ATTRIBUTE
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.options import TextCalibrationOptions
-from mlscale.quant.quantize.allocation import get_size_budget
 from mlscale.quant.quantize.auxiliary_files import (
     copy_files,
     find_auxiliary_files,
@@ -254,13 +253,15 @@ class TypedGgufFormat(GgufFormat):
     def _estimate_file_bytes(self) -> int:
         """Estimate the size of the file. A KL target is assumed to need 4 bits."""
         config = self.config
-        num_weights: int = sum(param.numel() for param in self.model.parameters())
-        half_bytes = HALF_PRECISION_BYTES * num_weights
-        if (budget := get_size_budget(config, num_weights)) is not None:
-            return min(budget, half_bytes)
+        layout = self.layout
+        num_weights = sum(matrix.numel for matrix in layout.selected)
+        half_bytes = layout.fixed_bytes + HALF_PRECISION_BYTES * num_weights
+        if layout.max_bytes is not None:
+            return min(layout.max_bytes, half_bytes)
         scheme = GPTQ if config.has_target else EXPORT_SCHEMES[config.main_scheme]
-        block_type = BLOCK_TYPES.get(config.gguf_type or scheme.gguf_type)
-        return int(num_weights * block_type.bits_per_weight / 8) if block_type else half_bytes
+        if block_type := BLOCK_TYPES.get(config.gguf_type or scheme.gguf_type):
+            return layout.fixed_bytes + int(num_weights * block_type.bits_per_weight / 8)
+        return half_bytes
 
     def _write_file(self, directory: Path, summary: QuantizationSummary) -> None:
         contents = self._file.contents
