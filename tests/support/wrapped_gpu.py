@@ -117,7 +117,7 @@ class WrappedGpu(TorchDispatchMode):
         result = run(func, *inner_args, **inner_kwargs)
         if func._schema.is_mutable:
             return kwargs.get("out", args[0])
-        keeps_values = func.is_view or (name == "_to_copy" and args[0].is_cuda)
+        keeps_values = func.is_view or (name in ("_to_copy", "clone") and args[0].is_cuda)
         origin = args[0].origin if keeps_values else name
         is_inference = args[0].is_inference() if func.is_view else torch.is_inference_mode_enabled()
         with torch.inference_mode(is_inference):
