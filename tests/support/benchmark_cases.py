@@ -135,6 +135,7 @@ CASES = [
         ],
         uses_namespaces=True,
     ),
+    Case("float32_commands.py", ["| `quant probe` | ~ | ~ | ~ |"]),
     Case("float32_matmul.py", ["| 330 x 768 x 768 | # | # | ~ |", "| 32 x 64 x 64 | # | # | ~ |"]),
     Case(
         "frameworks.py time",
