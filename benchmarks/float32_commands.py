@@ -13,7 +13,7 @@ import sys
 from functools import partial
 
 from helpers.measure import alternate, format_median_and_range, format_ratios, run_command
-from helpers.tiny_inputs import make_scratch_dir, write_tiny_model, write_tiny_text
+from helpers.tiny_inputs import make_scratch_dir, write_tiny_model
 from helpers.tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.resources.float32_kernels import (
@@ -35,11 +35,9 @@ def main() -> None:
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--rounds", type=int, default=3)
     args = parse_arguments(parser, model=write_tiny_model, rounds=1)
-    training = ["--epochs", "1", "--seq-len", "128", "--max-train-samples", "64"]
     commands = {
         "quant probe": ["--ckpt", args.model],
         "quant quantize": ["--ckpt", args.model, "--scheme", "gptq"],
-        "batch train": ["--model", args.model, "--data", str(write_tiny_text()), *training],
     }
     print(f"mlscale uses {describe_float32_kernels()}\n")
     print("| Command | torch's kernels (s) | mlscale (s) | Speed ratio |")
