@@ -62,4 +62,6 @@ def test_8b_model_fits_24_gb_gpu_and_32_gb_host(command, tmp_path, monkeypatch):
     completed = run_python(script, 32, *command.split(), cwd=tmp_path, fresh=True)
     assert completed.returncode == 0, completed.stderr  # the GPU rejects more than its memory
     assert "ranked by output SQNR" not in completed.stdout  # the backward pass has run
-    assert json.loads(completed.stdout.splitlines()[-1])["host_gb"] < 16
+    measurements = json.loads(completed.stdout.splitlines()[-1])
+    assert measurements["host_gb"] < 16
+    assert measurements["checkpoint_reads"] < 10  # about 50 if passes restart at the first block
