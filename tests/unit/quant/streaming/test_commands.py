@@ -109,7 +109,8 @@ def read_export(directory):
 @pytest.mark.parametrize("name", MODELS)
 def test_streamed_probe_equals_probe_in_memory(name, tmp_path, monkeypatch):
     monkeypatch.setattr("mlscale.quant.analysis.sensitivity.MIN_OFFLOADED_NUMEL", 1)
-    monkeypatch.setattr(probe, "GRADIENT_BATCH_BYTES", 0)  # batching can change an int8 rounding
+    # Batching can change an int8 rounding.
+    monkeypatch.setattr("mlscale.quant.probe.caches.GRADIENT_BATCH_BYTES", 0)
     save_model(name)
     loaded, notes = run_command(probe, "loaded", tmp_path)
     assert "streaming" not in notes
