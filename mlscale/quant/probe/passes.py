@@ -13,7 +13,7 @@ from mlscale.quant.analysis.outputs import OutputSqnrPass
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.loading.checkpoint import Checkpoint
-from mlscale.quant.probe.caches import CacheSizes
+from mlscale.quant.planning.placement import Placement
 from mlscale.quant.probe.comparison import KnownOutputs
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
@@ -32,6 +32,17 @@ from mlscale.quant.schemes.declarations import (
     PRIMARY_SCHEME,
     SCHEMES,
 )
+
+GRADIENT_BATCH_BYTES = 2**29
+"""Memory that may be spent to run the sequences of the backward pass in batches."""
+
+
+class CacheSizes(NamedTuple):
+    """Bytes for the unquantized outputs, the int8 weights and the batches of the backward pass."""
+
+    references: int
+    weights: int
+    gradients: int
 
 
 class ProbePasses(NamedTuple):
@@ -82,6 +93,18 @@ def run_passes(
         )
     ranking = ranking or rank_by_sqnr(outputs)
     return ProbePasses(calibration, outputs, comparisons, references, ranking, selector, held_out)
+
+
+def plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) -> CacheSizes:
+    """Divide the spare host memory. On another device, only `cache_bytes` is known to be free."""
+    if placement is None or placement.device != "cpu":
+        return CacheSizes(cache_bytes, cache_bytes, GRADIENT_BATCH_BYTES if cache_bytes else 0)
+    # Each weight has plain codes and those of SmoothQuant for each half of the examples.
+    num_codes = 3 * sum(linear.weight.numel() for linear in prober.coverage.linears)
+    weight_bytes = placement.reserve_cache(num_codes)
+    # The sampled rows are freed before the backward pass.
+    shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)
+    return CacheSizes(shared_bytes, weight_bytes, shared_bytes)
 
 
 def select_schemes(config: ProbeConfig, prober: Prober) -> tuple[list[str], list[str]]:

@@ -31,9 +31,14 @@ from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
-from mlscale.quant.probe.caches import plan_caches
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probe.passes import ProbePasses, count_steps, run_passes, select_schemes
+from mlscale.quant.probe.passes import (
+    ProbePasses,
+    count_steps,
+    plan_caches,
+    run_passes,
+    select_schemes,
+)
 from mlscale.quant.probe.recommendation import RecommendationEvaluator
 from mlscale.quant.probe.results import (
     ProbeCoverageTable,

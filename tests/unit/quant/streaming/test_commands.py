@@ -110,7 +110,7 @@ def read_export(directory):
 def test_streamed_probe_equals_probe_in_memory(name, tmp_path, monkeypatch):
     monkeypatch.setattr("mlscale.quant.analysis.sensitivity.MIN_OFFLOADED_NUMEL", 1)
     # Batching can change an int8 rounding.
-    monkeypatch.setattr("mlscale.quant.probe.caches.GRADIENT_BATCH_BYTES", 0)
+    monkeypatch.setattr("mlscale.quant.probe.passes.GRADIENT_BATCH_BYTES", 0)
     save_model(name)
     loaded, notes = run_command(probe, "loaded", tmp_path)
     assert "streaming" not in notes
