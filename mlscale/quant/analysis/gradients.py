@@ -1,4 +1,4 @@
-"""Batch the examples for the backward passes that predict each layer's sensitivity."""
+"""The backward passes that predict the sensitivity of each layer."""
 
 from __future__ import annotations
 

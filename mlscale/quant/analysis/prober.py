@@ -204,7 +204,7 @@ class Prober:
 
     @property
     def saved_conv_bytes(self) -> int:
-        """The feature maps of the backward pass, which an estimate from tokens does not cover."""
+        """Bytes of the feature maps that the backward pass saves, which token counts omit."""
         return SAVED_BYTES_PER_CONV_OUTPUT * self.wiring.num_conv_outputs
 
     def list_batches(self, examples: CalibrationData | None = None) -> list[CalibrationBatch]:

@@ -49,7 +49,7 @@ CLASSIFIER_NAMES = ("classifier", "lm_head")
 HEAD_NAMES = ("fc", "head", "heads")
 """The last modules of torchvision's and timm's classifiers, and of many regressors."""
 LOGIT_LIBRARIES = ("torchvision", "timm")
-"""Their models end without a sigmoid or softmax, even if early in training all logits are small."""
+"""Libraries whose models return logits, even if all are within [0, 1] early in training."""
 AUXILIARY_OUTPUT = re.compile(r"(?:^|[._])loss$|^present[._]|^past_key_values")
 """A training loss and the key-value cache of Transformers and Optimum, which are no predictions."""
 

@@ -59,7 +59,7 @@ def plan_layers(
     logits: Collection[str],
     has_own_data: bool,
 ) -> LayerPlan:
-    """Choose the schemes, given `find_float_reason` of each layer. See `quantize_graph`.
+    """Choose the scheme of each layer that has no reason in `exclusions` to stay in float32.
 
     Raises:
         UserError: No layer can be quantized, or the scheme needs examples.
