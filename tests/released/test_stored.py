@@ -513,7 +513,8 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
         found = [x for x in found if not re.match("/metrics/final_(return|episodes)/", x)]
     if result["study"] == "walk.train" and any("/lr: " in item for item in found):
         # PPO adapts its learning rate by thresholds, which another CPU's rounding can cross.
-        found = [x for x in found if not re.match(rf"/metrics/|/records/{len(records) - 1}/lr", x)]
+        affected = ("/metrics/speed_at_", f"/records/{len(records) - 1}/lr:")
+        found = [item for item in found if not item.startswith(affected)]
     assert not omit_redefined_metrics(found)
 
 
