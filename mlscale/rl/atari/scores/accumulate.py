@@ -70,6 +70,11 @@ class ScoreAccumulator:
         self._only_curve: ScoreRowBatch | None = None
         self.has_episodes = False
 
+    @property
+    def is_one_curve(self) -> bool:
+        """Whether all rows came in one batch, as the ascending steps of a single run."""
+        return self._only_curve is not None
+
     def encode_keys(self, rows: ScoreRowBatch) -> NDArray[np.uint64]:
         """Encode each row's agent, game, seed and frames as a unique (R,) integer key.
 
@@ -234,6 +239,7 @@ def accumulate_table_scores(
         except IrregularTableError:
             layout.batches = None  # the row-by-row reader handles rare cells and reports errors
         else:
+            layout.is_one_curve = totals.is_one_curve
             return agents.get_names(), totals
     agents = AgentNameEncoder(table)
     totals = _accumulate((rows for _, rows in iter_entry_batches(layout, agents.encode)), cells)

@@ -56,6 +56,7 @@ class TableLayout:
         has_episodes: Whether entries have episode numbers.
         logged_values: For a log of one run, whose entries are means by step: the (P,) number of
             values up to and including each step, and all (E,) values.
+        is_one_curve: Whether the rows were found to be the ascending steps of a single run.
         is_scored: Whether the entries are the run's scores already, and not single episodes.
         score_name: Name of the score column or tag, if there is exactly one.
         notes: Assumptions to report to the user.
@@ -68,6 +69,7 @@ class TableLayout:
     has_run_names: bool = False
     has_episodes: bool = False
     logged_values: tuple[Int64Array, NDArray[np.float64]] | None = None
+    is_one_curve: bool = False
     is_scored: bool = False
     score_name: str = ""
     notes: tuple[str, ...] = ()

@@ -102,7 +102,7 @@ def average_logged_values(
             if runs[0].num_last_values > 1 and get_score_kind(layout.score_name) != EVALUATION_KIND:
                 notes.append(SHARED_LAST_STEP_NOTE)
             return totals
-        if layout.logged_values is None:
+        if layout.logged_values is None and not layout.is_one_curve:  # it reads the file again
             _reject_episode_lengths(cells.table, layout, agents)
     notes.append(describe_window(cells.last_episodes, "logged values"))
     means = [

@@ -4,12 +4,14 @@ import dataclasses
 import json
 import re
 from statistics import fmean
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import mlscale
 from mlscale.core.errors import UserError
+from mlscale.rl.atari.scores import columnar
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.atari.user_env.settings import EnvSettings
 from mlscale.rl.dqn.atari.returns import make_return_records
@@ -141,6 +143,15 @@ def test_episode_lengths_are_not_read_as_training_steps(write):
     episodes = list({length: (0, length, score) for _, length, score in make_episodes(80)}.values())
     with pytest.raises(UserError, match="lengths"):
         read_scores(write({"pong.csv": format_table("steps,reward", "{length},{score}", episodes)}))
+
+
+def test_log_with_ascending_steps_is_parsed_once(write, monkeypatch):
+    episodes = make_episodes(80)
+    logs = write({"pong.csv": format_table("steps,reward", "{step},{score}", episodes)})
+    read = Mock(wraps=columnar.iter_column_blocks)
+    monkeypatch.setattr(columnar, "iter_column_blocks", read)
+    assert get_score(logs) == pytest.approx(score_by_hand(episodes))
+    assert read.call_count == 1
 
 
 def test_last_episodes_selects_episodes_of_a_series_of_evaluations(write):
