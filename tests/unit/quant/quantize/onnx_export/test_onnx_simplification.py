@@ -88,6 +88,7 @@ class Forecaster(nn.Module):
         return self.recurrent(x, state)[0]
 
 
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="torch 2.10 fixes the sequence length")
 @pytest.mark.parametrize(
     ("make_layer", "make_state"),
     [
