@@ -94,6 +94,7 @@ def _iter_worst_units(
 
     A group has at least the error of each member, so only the worst group is ever split. That
     takes about 2 log2(n) passes for one bad layer of n, and few if the error is spread evenly.
+    If more groups are severe than units can be kept, one of them remains, so the search ends.
     """
     heap: list[tuple[float, Sequence[Unit]]] = []
     groups = _halve(units) if is_bisected else [[unit] for unit in units]
@@ -101,6 +102,8 @@ def _iter_worst_units(
         for group in groups:
             heapq.heappush(heap, (-measure(group), group))
         if not heap or -heap[0][0] < MIN_ERROR_FRACTION * min(severity, 2):
+            return
+        if is_bisected and sum(-key >= 1 for key, _ in heap) > MAX_KEPT_UNITS:
             return
         _, group = heapq.heappop(heap)
         groups = _halve(group) if len(group) > 1 else []
