@@ -20,17 +20,20 @@ from emulated_runs import (
 ALL_CASES = {case.name: case for case in (*RL_CASES, *LANGUAGE_CASES, *STUDY_CASES, *DTYPE_CASES)}
 SAMPLING_COMMANDS = ("qd.run", "qd.study", "walk.train")
 """These have a generator on the device, which on a real GPU gives other numbers than the CPU."""
+DROPOUT_CASES = ("finetune", "pretrain-study", "lora-checkpointing", "recipe", "recipe-bfloat16")
+"""The emulation draws their dropout masks from the CPU's generator, and a real GPU from its own."""
 MIN_TOLERANCE = 1e-3
 """A GPU sums in another order than the CPU, and Adam amplifies the rounding of small gradients."""
 
 
 def adapt_case(case, **changes):
     """Return a case for a real GPU, on which the dtypes of operators are not counted."""
+    is_random = case.command in SAMPLING_COMMANDS or case.name in DROPOUT_CASES
     return replace(
         case,
         devices=("cuda",),
         dtype=None,
-        matches_cpu=case.matches_cpu and case.command not in SAMPLING_COMMANDS,
+        matches_cpu=case.matches_cpu and not is_random,
         tolerance=max(case.tolerance, MIN_TOLERANCE),
         **changes,
     )
@@ -78,6 +81,9 @@ def test_command_resumes_on_gpu_and_matches_cpu(case, num_gpus, inputs):
     )
     # The process that resumes on the CPU sees the GPU, as it would on the user's machine.
     outcomes |= run_steps(steps | list_moved_steps([case], "cuda"), "real", inputs)
+    if case.name == "quant-probe":  # It ranks errors of 1e-8, which are only rounding.
+        for key in ("cpu", "reference"), ("cuda", "reference"), ("cuda", "finished"):
+            del outcomes[case.name, *key].document["tables"]["additivity"]["rank_correlation"]
 
     check_case(case, "cuda", outcomes)
     resumed, uninterrupted = (outcomes[case.name, "cuda", key] for key in ("finished", "reference"))

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.streaming.sources import convert_values
-from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, absmax
+from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, absmax, divide_exactly
 
 FP8_DTYPE = torch.float8_e4m3fn
 FP8_MAX = torch.finfo(FP8_DTYPE).max
@@ -43,7 +43,8 @@ def quantize_fp8(x_RC: Tensor) -> tuple[Tensor, Tensor]:
     Returns:
         The bit patterns (R, C) as uint8, and the scales (R, 1).
     """
-    scale_R1 = absmax(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_QUANTIZATION_SCALE)
+    maxima_R1 = absmax(x_RC, dim=1, keepdim=True)
+    scale_R1 = divide_exactly(maxima_R1, FP8_MAX).clamp_min_(MIN_QUANTIZATION_SCALE)
     codes_RC = _move_off_mps(x_RC / scale_R1).to(FP8_DTYPE).view(torch.uint8)
     return codes_RC.to(x_RC.device), scale_R1
 

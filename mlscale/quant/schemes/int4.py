@@ -24,6 +24,7 @@ from mlscale.quant.schemes.gptq import (
 from mlscale.quant.schemes.quantizers import (
     MIN_QUANTIZATION_SCALE,
     QuantizedTensor,
+    divide_exactly,
     quantize_groups,
 )
 
@@ -70,7 +71,10 @@ def search_positive_scales(w_IO: Tensor, importance_I: Tensor, group: int) -> Te
     for w_GSO, importance in zip(tiles, torch.split(importance_G1S, len(tiles[0])), strict=True):
         low_G1O, high_G1O = w_GSO.amin(1, keepdim=True), w_GSO.amax(1, keepdim=True)
         trials = (
-            torch.maximum(low_G1O / (MIN_LEVEL + shift), high_G1O / (MAX_LEVEL - shift))
+            torch.maximum(
+                divide_exactly(low_G1O, MIN_LEVEL + shift),
+                divide_exactly(high_G1O, MAX_LEVEL - shift),
+            )
             for shift in PEAK_SHIFTS
         )
         scales.append(fit_scales(w_GSO, importance, map(invert_scales, trials), _round_))

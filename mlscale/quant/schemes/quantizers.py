@@ -150,7 +150,17 @@ def compute_row_scales(x: Tensor, bits: int = 8) -> Tensor:
     """
     if x.shape[-1] == 0:
         return x.new_full((*x.shape[:-1], 1), MIN_QUANTIZATION_SCALE)
-    return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_QUANTIZATION_SCALE)
+    maxima = absmax(x, dim=-1, keepdim=True)
+    return divide_exactly(maxima, get_qmax(bits)).clamp_min_(MIN_QUANTIZATION_SCALE)
+
+
+def divide_exactly(x: Tensor, divisor: float) -> Tensor:
+    """Return x / divisor, with the same rounding on every device.
+
+    CUDA multiplies by the inverse of a Python number. That changes the last bit of a scale, and
+    with it the codes of the many 16-bit values that lie halfway between two levels.
+    """
+    return x / (divisor if x.is_cpu else x.new_full((), divisor))
 
 
 def _is_large(x_RC: Tensor) -> bool:
