@@ -81,9 +81,6 @@ def test_command_resumes_on_gpu_and_matches_cpu(case, num_gpus, inputs):
     )
     # The process that resumes on the CPU sees the GPU, as it would on the user's machine.
     outcomes |= run_steps(steps | list_moved_steps([case], "cuda"), "real", inputs)
-    if case.name == "quant-probe":  # It ranks errors of 1e-8, which are only rounding.
-        for key in ("cpu", "reference"), ("cuda", "reference"), ("cuda", "finished"):
-            del outcomes[case.name, *key].document["tables"]["additivity"]["rank_correlation"]
 
     check_case(case, "cuda", outcomes)
     resumed, uninterrupted = (outcomes[case.name, "cuda", key] for key in ("finished", "reference"))
