@@ -23,6 +23,8 @@ aten = torch.ops.aten
 GPU = torch.device("cuda", 0)
 TRANSFERS = (aten.copy_.default, aten._to_copy.default)
 INDEXING = ("index", "index_put", "index_put_", "_index_put_impl_")
+DIVISIONS = {aten.div.Tensor: aten.mul.Tensor, aten.div_.Tensor: aten.mul_.Tensor}
+"""CUDA divides by a Python number by multiplying with its inverse, which rounds differently."""
 ZERO_RESULTS = ("any", "linalg_vector_norm", "linalg_cholesky_ex")
 """Fake results of these operators read as zero: no NaN, no error and no failure."""
 
@@ -113,6 +115,8 @@ class WrappedGpu(TorchDispatchMode):
             return first.shape == second.shape and (
                 first.dim() != 3 or first.origin == second.origin
             )
+        if func in DIVISIONS and not isinstance(args[1], Tensor) and args[0].is_floating_point():
+            func, inner_args = DIVISIONS[func], (inner_args[0], 1 / args[1])
         run = _run_fake if self.is_fake else lambda func, *args, **kwargs: func(*args, **kwargs)
         result = run(func, *inner_args, **inner_kwargs)
         if func._schema.is_mutable:
