@@ -24,6 +24,8 @@ DROPOUT_CASES = ("finetune", "pretrain-study", "lora-checkpointing", "recipe", "
 """The emulation draws their dropout masks from the CPU's generator, and a real GPU from its own."""
 MIN_TOLERANCE = 1e-3
 """A GPU sums in another order than the CPU, and Adam amplifies the rounding of small gradients."""
+TOLERANCES = {"quant-probe": 0.01, "quant-probe-streamed": 0.02}
+"""On an H200, their SQNRs differed from the CPU's by up to 0.2% and, in bfloat16, 1.4%."""
 
 
 def adapt_case(case, **changes):
@@ -34,7 +36,7 @@ def adapt_case(case, **changes):
         devices=("cuda",),
         dtype=None,
         matches_cpu=case.matches_cpu and not is_random,
-        tolerance=max(case.tolerance, MIN_TOLERANCE),
+        tolerance=max(case.tolerance, TOLERANCES.get(case.name, MIN_TOLERANCE)),
         **changes,
     )
 
@@ -56,6 +58,12 @@ def list_prerequisites(case):
     """Return the cases whose runs on the CPU a case reads, in the order in which they must run."""
     direct = [ALL_CASES[name] for name in re.findall(r"\bcpu/(\S+)", case.arguments)]
     return [other for needed in direct for other in (*list_prerequisites(needed), needed)]
+
+
+def drop_rank_correlation(outcome):
+    """The probe ranks the tiny model's errors of 1e-8, which are only the device's rounding."""
+    stdout = re.sub(r'("rank_correlation":)[^,}]+', r"\1 null", outcome.stdout)
+    return outcome._replace(stdout=stdout)
 
 
 def skip_without_extras(case):
@@ -81,6 +89,7 @@ def test_command_resumes_on_gpu_and_matches_cpu(case, num_gpus, inputs):
     )
     # The process that resumes on the CPU sees the GPU, as it would on the user's machine.
     outcomes |= run_steps(steps | list_moved_steps([case], "cuda"), "real", inputs)
+    outcomes = {key: drop_rank_correlation(outcome) for key, outcome in outcomes.items()}
 
     check_case(case, "cuda", outcomes)
     resumed, uninterrupted = (outcomes[case.name, "cuda", key] for key in ("finished", "reference"))

@@ -196,7 +196,7 @@ LANGUAGE_CASES = (
         " --seq-len 16",
         has_checkpoint=False,
     ),
-    Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False, tolerance=0.01),
+    Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(
         "quant-probe-streamed",
         f"{PROBE} --config streamed.json --dtype bfloat16",
@@ -204,7 +204,6 @@ LANGUAGE_CASES = (
         devices=("cuda",),
         dtype="bfloat16",
         has_native_bfloat16=True,
-        tolerance=0.05,
         nightly_on=ALL_DEVICES,
     ),
     Case(

@@ -234,8 +234,6 @@ def _flatten_numbers(value: Any, path: str = "") -> dict[str, float]:
             for key, item in items
             for name, number in _flatten_numbers(item, f"{path}/{key}").items()
         }
-    if path.endswith("/rank_correlation"):  # of a tiny model's errors, which are only rounding
-        return {}
     return {path: value} if isinstance(value, int | float) and not TIMING.search(path) else {}
 
 
