@@ -38,19 +38,16 @@ type Evaluation = Callable[
 def select_fallback_layers(
     units: Sequence[Unit],
     measure_without: Callable[[Collection[str]], Mapping[str, Any]],
-    measure_alone: Callable[[Unit], Mapping[str, Any]],
+    measure_alone: Callable[[Collection[str]], Mapping[str, Any]],
     run: Run,
-    *,
-    can_combine: bool = False,
 ) -> list[str]:
     """Return the layers to leave unquantized, and note them. Usually there are none.
 
     Args:
         units: The layers of the export.
         measure_without: Returns the `OutputMetrics` of the export without some layers.
-        measure_alone: Returns those of the model in which only one unit is quantized.
+        measure_alone: Returns those of the model in which only some layers are quantized.
         run: Receives the note.
-        can_combine: Whether `measure_alone` also takes the layers of several units.
     """
     if len(units) < 2:
         return []
@@ -65,7 +62,7 @@ def select_fallback_layers(
             run.reporter.progress(0, None, text)
             return measure_severity(measure_alone(tuple(itertools.chain(*group))))
 
-        ranked = _iter_worst_units(units, measure_group, severity, is_bisected=can_combine)
+        ranked = _iter_worst_units(units, measure_group, severity)
         count = min(MAX_KEPT_UNITS, len(units) - 1)
         kept = _search(
             itertools.islice(ranked, count),
@@ -84,11 +81,7 @@ def select_fallback_layers(
 
 
 def _iter_worst_units(
-    units: Sequence[Unit],
-    measure: Callable[[Sequence[Unit]], float],
-    severity: float,
-    *,
-    is_bisected: bool,
+    units: Sequence[Unit], measure: Callable[[Sequence[Unit]], float], severity: float
 ) -> Iterator[Unit]:
     """Yield the units that cause much of the error, starting with the worst.
 
@@ -97,13 +90,13 @@ def _iter_worst_units(
     If more groups are severe than units can be kept, one of them remains, so the search ends.
     """
     heap: list[tuple[float, Sequence[Unit]]] = []
-    groups = _halve(units) if is_bisected else [[unit] for unit in units]
+    groups = _halve(units)
     while True:
         for group in groups:
             heapq.heappush(heap, (-measure(group), group))
         if not heap or -heap[0][0] < MIN_ERROR_FRACTION * min(severity, 2):
             return
-        if is_bisected and sum(-key >= 1 for key, _ in heap) > MAX_KEPT_UNITS:
+        if sum(-key >= 1 for key, _ in heap) > MAX_KEPT_UNITS:
             return
         _, group = heapq.heappop(heap)
         groups = _halve(group) if len(group) > 1 else []
@@ -170,7 +163,6 @@ def select_module_fallback(
     return select_fallback_layers(
         units,
         lambda kept: measure(names.difference(kept), len(batches)),
-        lambda unit: measure(unit, count_ranking_batches(batches)),
+        lambda quantized: measure(quantized, count_ranking_batches(batches)),
         export_format.run,
-        can_combine=True,
     )

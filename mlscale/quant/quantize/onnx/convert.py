@@ -32,8 +32,8 @@ class QuantizedGraph(NamedTuple):
         content: The serialized model.
         records: The layers with int8 weights.
         schemes: The scheme of each of them, by the name of its record.
-        isolate: Given a layer's name and a part of the float32 graph with all of its calls, returns
-            a copy in which only that layer is quantized, as it is here.
+        isolate: Given the names of layers and a part of the float32 graph with all of their calls,
+            returns a copy in which only those layers are quantized, as they are here.
         choice: Why layers have no integer activations; None if a scheme was requested.
         float_layers: The names of the layers with float32 weights, by the reason.
         unfused: Layers with integer activations for which this ONNX Runtime has no integer kernel.
@@ -45,7 +45,7 @@ class QuantizedGraph(NamedTuple):
     content: bytes
     records: list[QuantizedLayerInfo]
     schemes: dict[str, str]
-    isolate: Callable[[str, FloatGraph], ir.Model]
+    isolate: Callable[[set[str], FloatGraph], ir.Model]
     choice: SchemeChoiceTable | None
     float_layers: dict[str, list[str]]
     unfused: list[str]
@@ -108,10 +108,10 @@ def quantize_graph(
     weight_only = [layer for layer in quantized if layer not in integer]
     rewriter.round_weights(weight_only, calibrated=plan.supported)
 
-    def isolate(name: str, part: FloatGraph) -> ir.Model:
+    def isolate(names: set[str], part: FloatGraph) -> ir.Model:
         return rewriter.write(
-            [layer for layer in integer if name in layer.names],
-            [layer for layer in weight_only if name in layer.names],
+            [layer for layer in integer if names.intersection(layer.names)],
+            [layer for layer in weight_only if names.intersection(layer.names)],
             part,
         ).model
 

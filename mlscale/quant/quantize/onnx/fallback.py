@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import CalibrationBatch
-from mlscale.quant.quantize.fallback import Unit, count_ranking_batches, select_fallback_layers
+from mlscale.quant.quantize.fallback import count_ranking_batches, select_fallback_layers
 from mlscale.quant.quantize.formats.base import ExportFormat
 from mlscale.quant.quantize.onnx.convert import QuantizedGraph
 from mlscale.quant.quantize.onnx.graph import FloatGraph
@@ -42,8 +42,8 @@ def quantize_with_fallback(
     def measure_without(kept: Collection[str]) -> OutputMetrics:
         return compare(Session(requantize(tuple(kept)).content), len(batches)).row()
 
-    def measure_alone(unit: Unit) -> OutputMetrics:
-        session = Session.from_graph(plain.isolate(unit[0], graph))
+    def measure_alone(names: Collection[str]) -> OutputMetrics:
+        session = Session.from_graph(plain.isolate(set(names), graph))
         return compare(session, count_ranking_batches(batches)).row()
 
     units = list(dict.fromkeys(units))

@@ -68,14 +68,16 @@ class SplitGraph:
         self._sessions = [_open(self._extract(*bounds).model) for bounds in self._ranges]
         self._prefixes = _Prefixes(self._sessions, whole.output_names)
 
-    def open_variant(self, name: str, rewrite: Callable[[str, FloatGraph], ir.Model]) -> Session:
-        """Return a session in which `rewrite(name, part)` replaces the part that has a layer."""
+    def open_variant(
+        self, name: str, rewrite: Callable[[set[str], FloatGraph], ir.Model]
+    ) -> Session:
+        """Return a session in which `rewrite({name}, part)` replaces the part that has a layer."""
         first = min(start for start, _ in self._calls[name])
         last = max(end for _, end in self._calls[name])
         before = sum(stop <= first for _, stop in self._ranges)
         after = sum(start <= last for start, _ in self._ranges)
         part = self._extract(self._ranges[before][0], self._ranges[after - 1][1])
-        sessions = [_open(rewrite(name, part)), *self._sessions[after:]]
+        sessions = [_open(rewrite({name}, part)), *self._sessions[after:]]
         prefix = functools.partial(self._prefixes.run, num_parts=before)
         variant = copy.copy(self._whole)
         variant.runtime = _Chain(prefix, sessions, self._whole)

@@ -10,20 +10,20 @@ from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.fallback import select_fallback_layers
 
 
-@pytest.mark.parametrize("can_combine", [False, True])
 @pytest.mark.parametrize(
-    ("base_kl", "outliers", "expected"),
+    ("base_kl", "outliers", "expected", "max_passes"),
     [
-        (1e-4, {}, []),
-        (1e-4, {"70": 5.0}, ["70"]),
-        (1e-4, {"3": 0.5, "70": 9.0, "71": 0.3}, ["70", "3", "71"]),
-        (1e-3, {"9": 0.3}, ["9"]),  # the rest is still large, but not severe
-        (1e-2, {}, []),
-        (1.0, {}, []),  # as in a deep network that amplifies the error of any layer
+        (1e-4, {}, [], 32),
+        (1e-4, {"70": 5.0}, ["70"], 32),
+        (1e-4, {"3": 0.5, "70": 9.0, "71": 0.3}, ["70", "3", "71"], 32),
+        (1e-4, {"3": 9, "40": 8, "70": 7, "99": 6}, ["3", "40", "70", "99"], 52),
+        (1e-3, {"9": 0.3}, ["9"], 32),  # the rest is still large, but not severe
+        (1e-2, {}, [], 32),
+        (1.0, {}, [], 32),  # as in a deep network that amplifies the error of any layer
     ],
 )
 def test_fallback_keeps_the_few_layers_that_cause_the_error(
-    base_kl, outliers, expected, can_combine
+    base_kl, outliers, expected, max_passes
 ):
     errors = {str(index): base_kl for index in range(128)} | outliers
     passes = []
@@ -37,23 +37,6 @@ def test_fallback_keeps_the_few_layers_that_cause_the_error(
         lambda kept: measure(errors.keys() - set(kept)),
         measure,
         Run("quant.quantize", QuantizeConfig(ckpt=Path("model.pt"))),
-        can_combine=can_combine,
     )
     assert kept == expected
-    assert len(passes) <= (32 if can_combine else 133)
-
-
-def test_fallback_keeps_four_layers_that_are_each_severe():
-    errors = {str(index): 1e-4 for index in range(128)} | {"3": 9, "40": 8, "70": 7, "99": 6}
-
-    def measure(names):
-        return dict.fromkeys(OUTPUT_METRIC_NAMES) | {"kl": sum(errors[name] for name in names)}
-
-    kept = select_fallback_layers(
-        [(name,) for name in errors],
-        lambda kept: measure(errors.keys() - set(kept)),
-        measure,
-        Run("quant.quantize", QuantizeConfig(ckpt=Path("model.pt"))),
-        can_combine=True,
-    )
-    assert kept == ["3", "40", "70", "99"]
+    assert len(passes) <= max_passes

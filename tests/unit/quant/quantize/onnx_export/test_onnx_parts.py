@@ -67,12 +67,22 @@ def test_variants_equal_sessions_of_the_whole_graph(scheme, cached_bytes, monkey
     assert len(quantized.records) >= 8
     for record in (*quantized.records, quantized.records[2]):
         variant = split.open_variant(record.name, quantized.isolate)
-        reference = Session.from_graph(quantized.isolate(record.name, graph))
+        reference = Session.from_graph(quantized.isolate({record.name}, graph))
         for feeds in batches:
             actual, expected = variant.run(feeds), reference.run(feeds)
             assert list(actual) == list(expected)
             torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)
             assert (actual["y"] - whole.run(feeds)["y"]).abs().max() > 1e-3
+
+
+@pytest.mark.parametrize("scheme", ["w8", "w8a8"])
+def test_isolating_all_layers_gives_the_export(scheme):
+    torch.manual_seed(0)
+    feeds = {"x": torch.randn(8, 8, 4, 4), "flag": torch.tensor(True)}
+    graph, quantized, _ = prepare(make_model(TANGLED, TANGLED_WEIGHTS), [feeds], scheme)
+    names = {record.name for record in quantized.records}
+    actual = Session.from_graph(quantized.isolate(names, graph)).run(feeds)
+    torch.testing.assert_close(actual, Session(quantized.content).run(feeds), rtol=1e-5, atol=1e-5)
 
 
 def test_size_of_all_sessions_is_linear_in_the_layers(monkeypatch):
