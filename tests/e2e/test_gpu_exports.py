@@ -43,6 +43,10 @@ def test_verification_on_gpu_detects_a_changed_code(tmp_path):
     run_check(tmp_path, "changed_file")
 
 
+def test_standalone_loader_rounds_activations_on_gpu_as_on_cpu(tmp_path):
+    run_check(tmp_path, "standalone_activations")
+
+
 @pytest.mark.nightly
 def test_generated_calibration_data_does_not_depend_on_device(tmp_path):
     run_check(tmp_path, "generated_data")

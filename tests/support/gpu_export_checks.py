@@ -17,7 +17,7 @@ from mlscale.quant.calibration import sampling
 from mlscale.quant.calibration.decoder_targets import add_generated_targets
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.planning.workload import ModelSize
-from mlscale.quant.runtime import save
+from mlscale.quant.runtime import save, standalone
 
 SIZES = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2, "vocab_size": 40}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 2}
@@ -82,6 +82,16 @@ def check_changed_file():
     wrapped_gpu.install(10**10)
     with pytest.raises(mlscale.WorkFailed, match=r"by transformers.*v_proj\.weight"):
         export("cuda", scheme="w8a8")
+
+
+def check_standalone_activations():
+    """The loader in an export rounds activations as on the CPU, also those between two levels."""
+    x = torch.randn(64, 256, generator=torch.Generator().manual_seed(0)).bfloat16().float()
+    functions = (standalone.fake_quantize_rows, standalone.fake_quantize_fp8)
+    expected = [function(x) for function in functions]
+    wrapped_gpu.install(10**10)
+    for function, on_cpu in zip(functions, expected, strict=True):
+        assert torch.equal(function(x.to("cuda")).cpu(), on_cpu)
 
 
 def check_generated_data():

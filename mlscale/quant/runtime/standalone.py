@@ -111,11 +111,18 @@ class QuantizedLayer(nn.Module):
         return weight_OI
 
 
+def compute_row_scales(x: Tensor, max_level: int) -> Tensor:
+    """Return the scale that maps the largest magnitude of each row to the highest level."""
+    # CUDA multiplies by the inverse of a Python number, which rounds differently from the CPU.
+    scale = x.abs().amax(-1, keepdim=True) / x.new_full((), max_level)
+    return scale.clamp_min(torch.finfo(torch.float32).tiny)
+
+
 def fake_quantize_rows(x: Tensor) -> Tensor:
     """Quantize each row to int8 with its own scale, and dequantize it."""
     if not x.numel():
         return x
-    scale = (x.abs().amax(-1, keepdim=True) / 127).clamp_min(torch.finfo(torch.float32).tiny)
+    scale = compute_row_scales(x, 127)
     return (x / scale).round() * scale
 
 
@@ -123,7 +130,7 @@ def fake_quantize_fp8(x: Tensor) -> Tensor:
     """Quantize each row to FP8 (E4M3) with its own scale, and dequantize it."""
     if not x.numel():
         return x
-    scale = (x.abs().amax(-1, keepdim=True) / 448).clamp_min(torch.finfo(torch.float32).tiny)
+    scale = compute_row_scales(x, 448)
     return (x / scale).to(torch.float8_e4m3fn).float() * scale
 
 

@@ -19,6 +19,7 @@ from torch import Tensor
 from mlscale.core.streaming.chunked import GPU_CHUNK_NUMEL
 from mlscale.quant.schemes.ggml.block_types import BlockType
 from mlscale.quant.schemes.gptq import invert_scales
+from mlscale.quant.schemes.quantizers import divide_exactly
 
 CPU_TILE_NUMEL = 1 << 18
 """Values that are searched at a time on a CPU, few enough to stay in its cache."""
@@ -179,7 +180,7 @@ def _factorize(values_GO: Tensor, block_type: BlockType) -> tuple[Tensor, Tensor
     assert block_type.multipliers is not None  # noqa: S101 - checked by the caller
     low, high = block_type.multipliers[0], block_type.multipliers[-1]
     values_BMO = torch.unflatten(values_GO, 0, (-1, block_type.block_size // block_type.group_size))
-    factor_BO = _to_float16(_find_peak(values_BMO) / (low or high))
+    factor_BO = _to_float16(divide_exactly(_find_peak(values_BMO), low or high))
     multiplier_BMO = (values_BMO * invert_scales(factor_BO)[:, None]).round_().clamp_(low, high)
     return factor_BO, multiplier_BMO.flatten(0, 1)
 
