@@ -420,6 +420,7 @@ class TestSharedCluster:
         with monkeypatch.context() as patch:  # The driver has no GPU.
             for name, value in strict_device.make_env("cuda:2").items():
                 patch.setenv(name, value)
+            patch.setenv("CUDA_VISIBLE_DEVICES", "0,1")  # Ray refuses GPUs that are hidden.
             node = cluster.add_node(num_cpus=4, num_gpus=2)
         running, most_running = {}, 0
         try:
