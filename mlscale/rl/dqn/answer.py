@@ -29,7 +29,8 @@ def describe_final_return(values: Mapping[str, Any], env: str) -> str:
     num_episodes = values.get("final_episodes", min(values["episodes"], FINAL_RETURN_EPISODES))
     value = format_headline(values["final_return"])
     if num_episodes == 1:
-        return f"The agent's return on {env} is {value} in its only complete training episode"
+        which = "only" if values["episodes"] == 1 else "last"
+        return f"The agent's return on {env} is {value} in its {which} complete training episode"
     episodes = f"its last {num_episodes} training episodes"
     return f"The agent's mean return on {env} is {value} over {episodes}"
 
