@@ -53,7 +53,9 @@ def edit_config(change: Callable[[dict[str, Any]], object]) -> Fault:
 def edit_code(old: str, new: str) -> Fault:
     def inject(directory: Path) -> None:
         path = directory / "modeling_quantised.py"
-        path.write_text(path.read_text().replace(old, new))
+        code = path.read_text()
+        assert old in code
+        path.write_text(code.replace(old, new))
 
     return inject
 
@@ -115,7 +117,7 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
         edit_tensor(f"{DOWN}.divisor", lambda divisor: divisor[0].mul_(2)),
         DOWN,
     ),
-    "remote code": (MLSCALE, edit_code("/ 127", "/ 7"), "remote code"),
+    "remote code": (MLSCALE, edit_code("(x, 127)", "(x, 7)"), "remote code"),
     "auto map": (MLSCALE, edit_config(lambda settings: settings.pop("auto_map")), "remote code"),
 }
 FAULTS |= {
