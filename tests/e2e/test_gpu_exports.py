@@ -47,6 +47,10 @@ def test_standalone_loader_rounds_activations_on_gpu_as_on_cpu(tmp_path):
     run_check(tmp_path, "standalone_activations")
 
 
+def test_gguf_block_factors_are_rounded_on_gpu_as_on_cpu(tmp_path):
+    run_check(tmp_path, "gguf_factors")
+
+
 @pytest.mark.nightly
 def test_generated_calibration_data_does_not_depend_on_device(tmp_path):
     run_check(tmp_path, "generated_data")

@@ -18,6 +18,8 @@ from mlscale.quant.calibration.decoder_targets import add_generated_targets
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.planning.workload import ModelSize
 from mlscale.quant.runtime import save, standalone
+from mlscale.quant.schemes.ggml import scales
+from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 
 SIZES = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2, "vocab_size": 40}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 2}
@@ -92,6 +94,15 @@ def check_standalone_activations():
     wrapped_gpu.install(10**10)
     for function, on_cpu in zip(functions, expected, strict=True):
         assert torch.equal(function(x.to("cuda")).cpu(), on_cpu)
+
+
+def check_gguf_factors():
+    """A block's factor that lies halfway between two float16 values is rounded as on the CPU."""
+    halfway_O = 1 + (torch.arange(1024) + 0.5) / 1024
+    values_GO = (63 * halfway_O).repeat(8, 1)  # 63 is the largest multiplier of Q4_K
+    wrapped_gpu.install(10**10)
+    factor_BO, _ = scales._factorize(values_GO.to("cuda"), BLOCK_TYPES["Q4_K"])
+    assert torch.equal(factor_BO.cpu()[0], halfway_O.half().float())
 
 
 def check_generated_data():
