@@ -172,7 +172,9 @@ def test_scope_leaves_no_module_or_import_path_behind():
 
 
 @pytest.mark.parametrize("module_name", ["__main__", "mine"])
-def test_stored_pickles_find_the_classes_of_a_file(module_name):
+def test_stored_pickles_find_the_classes_of_a_file(module_name, monkeypatch):
+    # A module that an earlier test imported by name, as in `mine:Irregular`, stays imported.
+    monkeypatch.delitem(sys.modules, "mine", raising=False)
     with user_code_scope():
         module = load("mine.py", "class Rows: pass")
         assert pickle.loads(f"c{module_name}\nRows\n.".encode()) is module.Rows
